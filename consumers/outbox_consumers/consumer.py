@@ -32,6 +32,7 @@ from outbox_consumers.handlers.database import (
     outage_as_unreachable,
 )
 from outbox_consumers.handlers.executor import Executor
+from outbox_consumers.handlers.inbox_database import InboxDatabase
 from outbox_consumers.handlers.middleware import M
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.orm import check_handler, dsn_of, handler_transactions, orm_of, pool_size_of
@@ -69,6 +70,7 @@ from outbox_consumers.loop.maintenance import IdRetention, InboxMaintenance
 from outbox_consumers.loop.offsets import OffsetRules, Start
 from outbox_consumers.loop.progress import GroupProgress
 from outbox_consumers.loop.topic_listing import TopicListing
+from outbox_consumers.loop.topic_patterns import checked_patterns
 from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.loop.unknown_types import UnknownTypes
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -192,7 +194,7 @@ class Consumer:
         self.topics = tuple(topics)
         self.counters = ConsumerCounters()
 
-        patterns = any(topic.startswith("^") for topic in topics)
+        patterns = bool(checked_patterns(topics))
         self._settings = checked(kafka, name=name, batch_size=batch_size, patterns=patterns)
         self._offset_rules = OffsetRules(start, policies.expired)
         self._database = Database(
@@ -510,7 +512,10 @@ class Consumer:
             reader.accepts_stale,
         )
 
-        attempts = Attempts(transactions, executor, self._watchdog, bookkeeping.database.schemas)
+        database = bookkeeping.database
+        attempts = Attempts(
+            transactions, executor, InboxDatabase.of(database), self._watchdog, database.schemas
+        )
         dispatcher = Dispatcher(
             tables, executor, attempts, crashes, self._routes, self._retry, self._batch_size
         )

@@ -35,7 +35,8 @@ from outbox_consumers.errors import (
 from outbox_consumers.event import Event
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.administration import cursor_after
-from outbox_consumers.failures.dead_letter import DeadLetterFilter, describe, text_of
+from outbox_consumers.failures.dead_letter import DeadLetterFilter, describe
+from outbox_consumers.handlers.redaction import redacted_text
 from outbox_consumers.handlers.routes import NO_HANDLER, Route, Routes
 from outbox_consumers.loop.consumer_topics import open_consumer_topics
 from outbox_consumers.loop.event_reader import RecordBatch
@@ -297,5 +298,5 @@ def _predict_dead_letter(app: Consumer | DurableInbox, event: Event, stored_erro
 
 def _reason(error: Exception, event: Event) -> str:
     """Describe an error without identifying its event, so that identical errors can be grouped."""
-    text = text_of(error) if isinstance(error, Reject | Stopped) else describe(error)
+    text = redacted_text(error) if isinstance(error, Reject | Stopped) else describe(error)
     return excerpt(text.replace(f" of {event!r}", "").replace(repr(event), "the event"), _MAX_TEXT_BYTES)

@@ -56,6 +56,7 @@ from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.attempt import Attempts
 from outbox_consumers.handlers.database import Database, connect
 from outbox_consumers.handlers.executor import CANCEL_SECONDS, CHECK_SECONDS, Call, Executor, HandlerCancelled
+from outbox_consumers.handlers.inbox_database import InboxDatabase
 from outbox_consumers.handlers.orm import handler_transactions
 from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.psycopg_transaction import psycopg_transactions
@@ -86,6 +87,7 @@ class JobWorker(RegisteredWorker):
     ) -> None:
         super().__init__(name, settings, counters, now)
         self._routes = routes
+        self._inbox_database = InboxDatabase.of(settings.database)
         self._executor: Executor  # this and the next are set when it runs
         self._new_transaction: NewTransaction
 
@@ -247,7 +249,11 @@ class JobWorker(RegisteredWorker):
 
         attempt = JobAttempt(job, route, self._worker_id)
         attempts = Attempts(
-            self._new_transaction, self._executor, self.watchdog, self._settings.database.schemas
+            self._new_transaction,
+            self._executor,
+            self._inbox_database,
+            self.watchdog,
+            self._settings.database.schemas,
         )
         function = partial(self._make_attempt, attempts, attempt)
         self._submitted[self._executor.submit(function, asynchronous=route.asynchronous)] = attempt

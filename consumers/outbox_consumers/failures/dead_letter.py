@@ -27,6 +27,7 @@ from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.tracebacks import MAX_STORED_CHARACTERS, exc_info, stored_traceback
+from outbox_consumers.handlers.redaction import redacted_text
 from outbox_consumers.handlers.retry import is_transient, unwrapped
 from outbox_consumers.handlers.settings import DeadLetterLimit
 from outbox_consumers.inbox.claims import Statements, cursor_of
@@ -252,8 +253,8 @@ def event_of(row: dict[str, Any], layout: RecordLayout | None = None) -> Event:
 
 
 def describe(error: BaseException) -> str:
-    """Describe an exception in one line: its class and its text, and any transient error that it wraps."""
-    text = " ".join(text_of(error).split())
+    """Describe an exception in one line: its class, its redacted text, and any transient error in it."""
+    text = " ".join(redacted_text(error).split())
     line = f"{type(error).__name__}: {text}" if text else type(error).__name__
 
     cause = unwrapped(error)
@@ -261,17 +262,9 @@ def describe(error: BaseException) -> str:
 
 
 def stored_error(error: BaseException) -> str:
-    """Return the value of the `error` column: a one-line description, followed by any traceback."""
+    """Return the value of the `error` column: a one-line description, followed by any whole traceback."""
     trace = stored_traceback(error)
     return describe(error) if trace is None else f"{describe(error)}\n{trace}"
-
-
-def text_of(error: BaseException) -> str:
-    """Return the text of an exception, or an empty string if its `__str__` fails."""
-    try:
-        return str(error)
-    except Exception:
-        return ""
 
 
 def _json(value: str | bytes | None, unicode: bool) -> object:
@@ -335,6 +328,7 @@ class DeadLetterFilter:
     position: int | None = None
     id_or_key: str | None = None
     jobs_name: str | None = None
+    topic: str | None = None
 
 
 def find(

@@ -19,7 +19,8 @@ from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.clients.record_headers import Headers
 from outbox_consumers.errors import NotDelivered
 from outbox_consumers.event import Event
-from outbox_consumers.failures.dead_letter import MAX_ERROR_CHARACTERS, FailureHistory, text_of
+from outbox_consumers.failures.dead_letter import MAX_ERROR_CHARACTERS, FailureHistory
+from outbox_consumers.handlers.redaction import text_of
 from outbox_consumers.identity import DEAD_LETTER_ID_HEADER
 
 DELIVERY_SECONDS: Final = 5.0

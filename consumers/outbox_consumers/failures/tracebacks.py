@@ -10,6 +10,7 @@ from typing import Final, TypeAlias
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.text.escaping import excerpt, traceback_text
 from outbox_consumers.errors import Reject
+from outbox_consumers.handlers.redaction import redacted
 
 MAX_STORED_CHARACTERS: Final = 16_384
 _LINE_BYTES: Final = 1000  # in a stored traceback, so that a long message leaves room for the frames
@@ -21,22 +22,31 @@ ExcInfo: TypeAlias = tuple[type[BaseException], BaseException, TracebackType | N
 def exc_info(error: BaseException) -> ExcInfo | None:
     """Return the `exc_info` for logging a failure, with a traceback that starts at the handler.
 
-    Returns None for an error that the consumer raised on purpose, such as the rejection of a stale event.
+    It has no data from a database error. Returns None for an error that the consumer raised on purpose, such
+    as the rejection of a stale event.
     """
+    trace = _trace_to_show(error)
+    if trace is None:
+        return None
+    shown = redacted(error)
+    return type(shown), shown, trace
+
+
+def _trace_to_show(error: BaseException) -> TracebackType | None:
     trace = error.__traceback__
     for frame in traceback.extract_tb(trace):
         if trace is not None and Path(frame.filename).is_relative_to(_PACKAGE):
             trace = trace.tb_next
         else:
-            return type(error), error, trace
-    if error.__traceback__ is None or (isinstance(error, Reject | OutboxError) and error.__cause__ is None):
-        return None
-    return type(error), error, error.__traceback__
+            return trace
+    return (
+        None if isinstance(error, Reject | OutboxError) and error.__cause__ is None else error.__traceback__
+    )
 
 
 def stored_traceback(error: BaseException) -> str | None:
-    """Return the traceback from `exc_info` as text. If it is too long, only its end is kept."""
-    shown = exc_info(error)
-    if shown is None:
+    """Return the traceback of `exc_info` as text, with the data. If it is too long, only its end is kept."""
+    trace = _trace_to_show(error)
+    if trace is None:
         return None
-    return traceback_text(error, shown[2], lambda line: excerpt(line, _LINE_BYTES))[-MAX_STORED_CHARACTERS:]
+    return traceback_text(error, trace, lambda line: excerpt(line, _LINE_BYTES))[-MAX_STORED_CHARACTERS:]

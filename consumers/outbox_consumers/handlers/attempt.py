@@ -20,8 +20,9 @@ from outbox_connectors.event.cause import handled_event
 from outbox_connectors.shared.clients.table_schemas import table_schemas
 from outbox_consumers.errors import HandlerInterrupted, Skip
 from outbox_consumers.event import Event
-from outbox_consumers.handlers import other_connections
+from outbox_consumers.handlers import django_connections, outside_writes
 from outbox_consumers.handlers.executor import Call, Executor, HandlerCancelled, run_blocking
+from outbox_consumers.handlers.inbox_database import InboxDatabase
 from outbox_consumers.handlers.middleware import Attempt, MiddlewareStack
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.transaction import (
@@ -58,6 +59,7 @@ class Attempts:
         self,
         new_transaction: NewTransaction,
         executor: Executor,
+        inbox_database: InboxDatabase,
         watchdog: Watchdog | None = None,
         schemas: Mapping[str, str] | None = None,
     ) -> None:
@@ -65,6 +67,7 @@ class Attempts:
         self._limit = None if watchdog is None else watchdog.handler_limit
         self._new_transaction = new_transaction
         self._executor = executor
+        self._inbox_database = inbox_database
         self._context = contextvars.copy_context()
         self._context.run(table_schemas.set, schemas)
 
@@ -104,7 +107,7 @@ class Attempts:
     async def _run_watched(self, arguments: _Arguments) -> None:
         call = arguments.call
         if not call.asynchronous:
-            other_connections.reset_django_queries()
+            django_connections.reset_queries()
 
         task = asyncio.current_task() if call.asynchronous else None
         running = RunningAttempt(arguments.events[0], arguments.route.timeout or self._limit, task)
@@ -155,7 +158,7 @@ class Attempts:
         try:
             for name, value in settings.items():
                 await transaction.set_local(name, value)
-            skipped = skipped or await _call_handler(transaction, arguments)
+            skipped = skipped or await _call_handler(transaction, arguments, self._inbox_database)
 
             if skipped and await transaction.has_failed():  # done, but without the handler's writes
                 await transaction.close()
@@ -180,7 +183,7 @@ class Attempts:
             await transaction.close()
             running.end_transaction()
             if not call.asynchronous:
-                other_connections.release_django()  # closes those that are lost or pooled
+                django_connections.release()  # closes those that are lost or pooled
         return skipped
 
 
@@ -198,15 +201,13 @@ async def _enter_middleware(stack: MiddlewareStack, arguments: _Arguments) -> bo
     return True
 
 
-async def _call_handler(transaction: HandlerTransaction, arguments: _Arguments) -> bool:
-    """Call the handler, and return whether it raised Skip. For several events, Skip is an error.
-
-    If the handler writes through another ORM connection, a warning is logged. If both that connection and
-    `transaction` belong to Django, the write raises an error instead.
-    """
+async def _call_handler(
+    transaction: HandlerTransaction, arguments: _Arguments, inbox_database: InboxDatabase
+) -> bool:
+    """Call the handler, and return whether it raised Skip. For several events, Skip is an error."""
     skipped = False
     try:
-        with other_connections.watch_handler(arguments.route.event_type, transaction):
+        with outside_writes.watch_handler(arguments.route.event_type, transaction, inbox_database):
             # This raises if a payload does not fit the handler's class.
             arguments.route.prepare(arguments.events)
             await transaction.call(arguments.route, arguments.events)

@@ -14,6 +14,7 @@ from typing import Any, Literal, TypeAlias, TypeVar
 from outbox_consumers.errors import HandlerInterrupted, Reject, Stopped, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.exception_groups import unwrapping_groups
+from outbox_consumers.handlers.redaction import redacted
 from outbox_consumers.handlers.retry import is_transient
 
 log = logging.getLogger("outbox_consumers")
@@ -115,9 +116,9 @@ class MiddlewareStack:
                 if isinstance(raised, Reject) and _can_be_rejected(error):
                     error = raised
                 else:
-                    log.exception(
+                    log.error(
                         "middleware %s failed after its attempt had finished; the outcome remains %r",
-                        name_of(middleware), self._attempt.outcome,
+                        name_of(middleware), self._attempt.outcome, exc_info=redacted(raised),
                     )  # fmt: skip
         return interrupt or error
 

@@ -18,6 +18,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from outbox_connectors.shared.clients.record_headers import header_value
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.middleware import Attempt, Middleware
+from outbox_consumers.handlers.redaction import redacted
 
 Attributes: TypeAlias = dict[str, Any]
 
@@ -71,7 +72,7 @@ def _span(tracer: Tracer, attributes: Attributes, attempt: Attempt) -> Iterator[
         try:
             yield
         except Exception as error:  # the attempt still fails: no middleware can hide its error
-            span.record_exception(error)
+            span.record_exception(redacted(error))
             span.set_status(StatusCode.ERROR, type(error).__name__)
         finally:
             span.set_attribute("outbox.outcome", str(attempt.outcome))

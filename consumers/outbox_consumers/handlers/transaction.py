@@ -112,6 +112,11 @@ class HandlerTransaction(ABC):
         self._longest_pause = 0.0
 
     @property
+    def sqlalchemy_connection(self) -> Any:
+        """The Connection that holds the transaction, if any."""
+        return None
+
+    @property
     @abstractmethod
     def begun(self) -> bool:
         """Whether the transaction has begun on the server, even if it has only read."""

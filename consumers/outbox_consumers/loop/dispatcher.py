@@ -52,6 +52,7 @@ from outbox_consumers.handlers.executor import (
     HandlerCancelled,
     ThreadHasNoConnection,
 )
+from outbox_consumers.handlers.redaction import redacted
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, unwrapped
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
@@ -650,7 +651,7 @@ class Dispatcher:
             raise Stopped(
                 f"{event!r} failed {count(history.attempts, 'time')}: {_describe(error, event)}",
                 remedy="fix the cause and start again: the consumer continues with this event",
-            ) from error
+            ) from redacted(error)
 
         try:
             if decision.disposition is Disposition.PARKED:

@@ -17,7 +17,7 @@ from confluent_kafka import Message
 
 from outbox_connectors.event import record_of
 from outbox_connectors.record import OutboxEvent
-from outbox_connectors.shared.clients.drivers import run_async, sqlstate_of
+from outbox_connectors.shared.clients.drivers import Rows, run_async, sqlstate_of
 from outbox_consumers import sql
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
@@ -25,6 +25,7 @@ from outbox_consumers.failures.classification import Disposition, FailurePolicy,
 from outbox_consumers.failures.dead_letter import NO_FAILURES
 from outbox_consumers.handlers.attempt import Attempts
 from outbox_consumers.handlers.executor import Call, Executor, HandlerCancelled, run_blocking
+from outbox_consumers.handlers.inbox_database import READ_IDENTITY, InboxDatabase
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.orm import Orm
 from outbox_consumers.handlers.psycopg_transaction import savepoints_in
@@ -109,10 +110,13 @@ class Trial:
         result = Result()
         parked = set[bytes | None]()
         trace_handlers(self.routes, self.consumer)
-        schemas = await _read_table_schemas(new_transaction(call.asynchronous))
+        schemas = dict[str, str](
+            await _read(new_transaction(call.asynchronous), sql.get("find_table_schemas"))
+        )
+        (identity,) = await _read(new_transaction(call.asynchronous), READ_IDENTITY)
 
         with closing(Executor()) as executor:
-            attempts = Attempts(new_transaction, executor, schemas=schemas)
+            attempts = Attempts(new_transaction, executor, InboxDatabase(lambda: identity), schemas=schemas)
             for event in map(_delivered, events):
                 route = self.routes.untyped if event.raw_type is None else self.routes.find(event.raw_type)
                 if route is None:
@@ -169,9 +173,9 @@ class Trial:
         return None
 
 
-async def _read_table_schemas(transaction: HandlerTransaction) -> dict[str, str]:
+async def _read(transaction: HandlerTransaction, query: str) -> Rows:
     try:
-        return dict(await transaction.execute(sql.get("find_table_schemas"), {}))
+        return await transaction.execute(query, {})
     finally:
         await transaction.close()
 

@@ -124,6 +124,7 @@ FROM (
 ) AS failed
 WHERE (%(consumer)s::text IS NULL OR consumer IN (%(consumer)s, %(jobs_name)s::text))
   AND (%(event_type)s::text IS NULL OR event_type = %(event_type)s)
+  AND (%(topic)s::text IS NULL OR topic = %(topic)s)
   AND (%(key)s::bytea IS NULL OR key = %(key)s)
   AND (%(event_id)s::uuid IS NULL OR event_id = %(event_id)s)
   AND (%(id_or_key)s::bytea IS NULL OR key = %(id_or_key)s OR event_id = %(as_id)s::uuid)

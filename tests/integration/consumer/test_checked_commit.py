@@ -19,6 +19,7 @@ from outbox_consumers.errors import CommitNotConfirmed
 from outbox_consumers.handlers import database as own_database
 from outbox_consumers.handlers.attempt import Attempts
 from outbox_consumers.handlers.executor import Call, Executor, run_blocking
+from outbox_consumers.handlers.inbox_database import InboxDatabase
 from outbox_consumers.handlers.orm import handler_transactions, orm_of
 from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.handlers.routes import Route
@@ -82,7 +83,7 @@ def test_a_handler_attempt_fails_if_its_commit_is_turned_into_a_rollback(
             sessions, route = None, Route("Placed", ordinary_handlers.CASES[name].function)
         executor = stack.enter_context(closing(Executor()))
         transactions = handler_transactions(orm_of(sessions), own, Pool(own.connection, 1), executor)
-        attempts = Attempts(stack.enter_context(transactions), executor)
+        attempts = Attempts(stack.enter_context(transactions), executor, InboxDatabase(tuple))
         with pytest.raises(CommitNotConfirmed):
             run_blocking(attempts.make(Call(), route, [Event("Placed", {"n": 1})], record))
         run_blocking(attempts.make(Call(), route, [Event("Placed", {"n": 2})], None))

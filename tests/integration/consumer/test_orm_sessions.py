@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import logging
 import ssl
 import sys
 import threading
@@ -386,9 +385,7 @@ def test_consumer_replaces_a_lost_connection_to_a_secondary_django_database(
     assert app.counters.processed == 1
 
 
-def test_a_handler_that_commits_a_second_session_logs_a_warning(
-    bench: Bench, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_handler_that_writes_in_a_second_session_fails(bench: Bench) -> None:
     bench.run(TABLES)
     with opened("sync psycopg", bench.dsn) as orm:
         app = app_of(bench, orm.sessions)
@@ -396,13 +393,13 @@ def test_a_handler_that_commits_a_second_session_logs_a_warning(
         @app.handler(bench.topic)
         def placed(session: Session, event: Event) -> None:
             session.commit()
-            assert "a separate session" not in caplog.text
             with orm.sessions.begin() as second:
                 orm.write(second, event)
 
-        orm.in_a_test(lambda held: app.test([Event(bench.topic, {"n": 1})], held))
-    assert outcomes(bench) == [1]
-    assert f"{bench.topic} writes to or commits a separate session" in caplog.text
+        errors = []
+        orm.in_a_test(lambda held: errors.extend(app.test([Event(bench.topic, {"n": 1})], held).errors))
+    assert outcomes(bench) == []
+    assert "writes through a separate SQLAlchemy session" in str(errors)
 
 
 def test_a_django_write_from_a_thread_started_by_a_handler_logs_a_warning(
@@ -418,21 +415,6 @@ def test_a_django_write_from_a_thread_started_by_a_handler_logs_a_warning(
         app.handler(bench.topic)(lambda _, event: threads.submit(write, event).result())
         orm.in_a_test(lambda held: app.test([Event(bench.topic, {"n": 1})]))
     assert f"wrote through Django while the handler of {bench.topic} was running" in caplog.text
-
-
-def test_a_psycopg_handler_that_writes_through_django_logs_a_warning(
-    bench: Bench, caplog: pytest.LogCaptureFixture
-) -> None:
-    bench.run(TABLES)
-    app, (reading, writing) = bench.app(), (f"{bench.topic}.{kind}" for kind in ("Read", "Write"))
-    app.handler(reading)(lambda conn, event: django_handlers.Outcome.objects.count())
-    app.handler(writing)(lambda conn, event: django_handlers.write(event))
-    with django_databases(bench.dsn), psycopg.connect(bench.dsn) as conn, caplog.at_level(logging.WARNING):
-        given = [Event(kind, {"n": 1}, id=uuid7()) for kind in (reading, writing, writing)]
-        assert app.test(given, conn).processed == 3
-        django_handlers.write(Event("Outside", {"n": 1}))
-    (warning,) = (text for text in caplog.messages if "Django" in text)
-    assert f"{writing} writes on Django's own connection 'default'" in warning
 
 
 @pytest.mark.parametrize(("name", "heading"), [("sync psycopg", "SQLAlchemy"), ("django", "Django")])
@@ -492,6 +474,7 @@ def test_unsuitable_orm_session_configurations_are_rejected_at_startup(
         ("sync psycopg2", {"isolation_level": "AUTOCOMMIT"}, "AUTOCOMMIT"),
         ("async asyncpg", {"isolation_level": "AUTOCOMMIT"}, "AUTOCOMMIT"),
         ("async asyncpg", {"isolation_level": "SERIALIZABLE"}, "isolation level serializable"),
+        ("sync psycopg", {"isolation_level": "REPEATABLE READ"}, "lock each row that a handler reads"),
         ("sync psycopg", {"poolclass": StaticPool}, "StaticPool"),
         ("django", {"AUTOCOMMIT": False}, "AUTOCOMMIT"),
         ("django", {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}, "sqlite, not PostgreSQL"),

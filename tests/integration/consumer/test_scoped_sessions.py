@@ -100,7 +100,7 @@ def test_flask_sqlalchemy_session_without_an_app_context_is_rejected(bench: Benc
         app.run()
 
 
-def test_writing_through_a_separate_flask_session_in_a_handler_logs_a_warning(
+def test_writing_through_a_separate_flask_session_in_a_handler_is_reported(
     bench: Bench, shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
     with shop.web.app_context():
@@ -118,8 +118,9 @@ def test_writing_through_a_separate_flask_session_in_a_handler_logs_a_warning(
     for kind in ("Read", "Change", "Update"):
         app.handler(f"{bench.topic}.{kind}")(look_up)
         with sessions() as session:
-            app.test([Event(f"{bench.topic}.{kind}", id=uuid7())], session)
-        assert (f"{kind} writes to or commits a separate session" in caplog.text) == (kind != "Read")
+            result = app.test([Event(f"{bench.topic}.{kind}", id=uuid7())], session)
+        assert (f"{kind} changes an object of a separate session" in caplog.text) == (kind == "Change")
+        assert result.failed == (kind == "Update")
 
 
 @pytest.mark.parametrize("name", ["sync psycopg2", "async asyncpg"])

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import quote
 
 import pytest
 import requests
 
-from fixtures.secured import MARK, PASSWORD, SecuredShop, add_property, apply_page, await_delivery
+from fixtures.provision import PROGRAM
+from fixtures.secured import MARK, PASSWORD, SecuredShop, add_property, apply_page, await_delivery, configured
 from local_stack import acls, credentials
 from local_stack.exports import variables
 from outbox_pipeline.handle import lock_key
@@ -303,3 +306,30 @@ def test_replay_apply_prune_and_destroy_work_on_secured_servers(secured_shop: Se
     apply_page(shop)
     shop.send()
     await_delivery(shop)
+
+
+ASYNCPG_CONSUMER = """
+import os
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from outbox_consumers import Consumer
+
+engine = create_async_engine(os.environ["DATABASE_URL"], connect_args={"ssl": True})
+app = Consumer("billing", kafka={"bootstrap.servers": "-"}, topics=["-"], sessions=async_sessionmaker(engine))
+"""
+
+
+@pytest.mark.parametrize("is_trusted", [True, False])
+def test_an_asyncpg_engine_with_ssl_true_trusts_the_authorities_of_the_machine(
+    secured_shop: SecuredShop, tmp_path: Path, is_trusted: bool
+) -> None:
+    instance = secured_shop.instance
+    (tmp_path / "hosted.py").write_text(ASYNCPG_CONSUMER, "utf-8")
+    login = f"postgres:{quote(instance.passwords()['postgres'])}@127.0.0.1:{instance.ports['postgres']}"
+    environ = {"HOME": str(tmp_path), "DATABASE_URL": f"postgresql+asyncpg://{login}/billing"}
+    if is_trusted:
+        environ["SSL_CERT_FILE"] = str(instance.tls / "ca.crt")
+
+    with configured(secured_shop, "pg_hba.conf", "hostssl all all all scram-sha-256\n"):
+        command = [PROGRAM, "dead-letters", "list", "hosted:app"]
+        done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
+    assert (done.returncode == 0, "certificate" in done.stderr) == (is_trusted, not is_trusted), done.stderr

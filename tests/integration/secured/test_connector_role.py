@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
@@ -12,9 +11,8 @@ import psycopg
 import pytest
 from psycopg import pq
 
-from fixtures.secured import SecuredShop
+from fixtures.secured import SecuredShop, configured
 from support import secured_page as page
-from support.waiting import until
 
 TIGHT = page.block("The connector's role", "text")
 OPEN = "hostssl all,replication all all scram-sha-256\n"
@@ -27,26 +25,6 @@ def role_findings(shop: SecuredShop, role: str = "postgres") -> dict[str, Any]:
     report = replace(shop, role=role).attempt("--json doctor").document()
     assert report["unreachable"] == []
     return {found["code"]: found for found in report["findings"] if found["code"].startswith("role_")}
-
-
-def reload(shop: SecuredShop) -> None:
-    before = shop.sql("SELECT pg_conf_load_time()")
-    shop.sql("SELECT pg_reload_conf()")
-    until(lambda: shop.sql("SELECT pg_conf_load_time()") != before, "the reload")
-
-
-@contextmanager
-def configured(shop: SecuredShop, name: str, text: str) -> Iterator[None]:
-    """Replace a configuration file of PostgreSQL while the block runs."""
-    file = shop.instance.data("postgres") / name
-    before = file.read_text()
-    file.write_text(text)
-    try:
-        reload(shop)
-        yield
-    finally:
-        file.write_text(before)
-        reload(shop)
 
 
 def test_doctor_has_no_findings_for_a_fully_restricted_connector_role(secured_shop: SecuredShop) -> None:

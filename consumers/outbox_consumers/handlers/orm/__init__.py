@@ -173,6 +173,7 @@ def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> tuple[st
     if isolation != "read committed":
         raise UsageError(
             f"the ORM uses the isolation level {isolation}, at which the consumer could miss a parked event",
-            remedy="pass sessions= that use READ COMMITTED",
+            remedy="pass sessions= that use READ COMMITTED, and lock each row that a handler reads and then "
+            "changes, with with_for_update() or select_for_update(). Otherwise concurrent updates are lost",
         )
     return str(role), bool(may_use_plpgsql)

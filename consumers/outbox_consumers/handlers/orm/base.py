@@ -18,6 +18,7 @@ from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.connection import send
 from outbox_consumers.handlers.executor import Executor, run_blocking
 from outbox_consumers.handlers.orm.connection_limit import ConnectionLimit
+from outbox_consumers.handlers.redaction import redacted
 from outbox_consumers.handlers.statements import (
     IN_A_TEST,
     OPEN_GUARD,
@@ -216,6 +217,7 @@ def is_overridden(instance: object, base: type, method: str) -> bool:
     return getattr(getattr(instance, method), "__func__", None) is not getattr(base, method)
 
 
-def log_failed_callback() -> None:
+def log_failed_callback(error: BaseException) -> None:
     """Log an exception raised by a callback. The event is already committed and is not affected."""
-    log.exception("a callback failed after its event was committed; the callback will not be retried")
+    text = "a callback failed after its event was committed; the callback will not be retried"
+    log.error(text, exc_info=redacted(error))

@@ -254,10 +254,10 @@ class DjangoTransaction(OrmTransaction):
         """
         try:
             self._leave(None)  # commits, and runs the callbacks of on_commit, `_note_commit` first
-        except (Exception, SystemExit):
+        except (Exception, SystemExit) as error:
             if not self._committed:
                 raise
-            log_failed_callback()
+            log_failed_callback(error)
 
         if not (self._committed or self._in_test):
             raise self._swallowed()

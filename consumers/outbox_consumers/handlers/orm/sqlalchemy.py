@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -83,6 +84,8 @@ class SqlAlchemy:
         # asyncpg's `ssl` may also be a boolean or an SSL context, while libpq takes only the name of a mode.
         if isinstance(tls := settings.get("sslmode", ""), bool):
             settings["sslmode"] = "verify-full" if tls else "disable"
+            if tls:  # asyncpg trusts Python's authorities. The OpenSSL of libpq's wheel looks elsewhere.
+                settings["sslrootcert"] = ssl.get_default_verify_paths().cafile or "system"
         elif not isinstance(tls, str | None) or callable(settings.get("password")):
             raise UsageError(
                 "the engine has an SSL context or a password function, which libpq cannot use",

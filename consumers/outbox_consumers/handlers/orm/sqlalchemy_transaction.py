@@ -36,6 +36,7 @@ from outbox_consumers.handlers.orm.base import OrmTransaction, is_overridden, lo
 from outbox_consumers.handlers.orm.connection_limit import ConnectionLimit
 from outbox_consumers.handlers.orm.joined_session import MUST_BE_AWAITED, JoinedSession, overrides
 from outbox_consumers.handlers.orm.schema_maps import SchemaMaps, can_share_transaction
+from outbox_consumers.handlers.redaction import redacted
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.statements import Script, TransactionSettings, as_one_statement, writes
 from outbox_consumers.handlers.transaction import OuterTransactionLost, no_connection, used_afterwards
@@ -104,6 +105,10 @@ class SqlalchemyTransaction(OrmTransaction):
         self._beginning = False  # a task is getting the connection ready
         self._abandoned = False  # the state of the connection is unknown
         self._lost = False  # the connection, before the session's last rollback
+
+    @property
+    def sqlalchemy_connection(self) -> Any:
+        return self._connection
 
     # -- For the session
 
@@ -474,8 +479,8 @@ class SqlalchemyTransaction(OrmTransaction):
         self._outermost = None
         try:
             self._session.call_after_commit(flushed=self._flushed)
-        except (Exception, SystemExit):
-            log_failed_callback()
+        except (Exception, SystemExit) as error:
+            log_failed_callback(error)
 
     async def close(self) -> None:
         """Roll back and release the connection. If the application overrides `close`, call that first."""
@@ -484,8 +489,8 @@ class SqlalchemyTransaction(OrmTransaction):
                 if self._given_out and self._overrides("close"):
                     self._given_out = False
                     await self._call_method("close")
-            except Exception:
-                log.exception("the close() of a handler's session failed")
+            except Exception as error:
+                log.error("the close() of a handler's session failed", exc_info=redacted(error))
             finally:
                 try:
                     await self._run_io(self._close)
