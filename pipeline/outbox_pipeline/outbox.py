@@ -408,7 +408,7 @@ def _transaction_rules(allow_autocommit: bool) -> dict[str, bool]:
     return {
         "allow_autocommit": allow_autocommit,
         "allow_sqlite": memory_outbox.is_started(),  # only while a test collects the events
-        "expect_commit": True,  # a SQLAlchemy session logs a warning if it closes without commit or rollback
+        "expect_commit": True,  # a SQLAlchemy session raises an error if it closes without commit or rollback
     }
 
 

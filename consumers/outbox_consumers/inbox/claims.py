@@ -8,7 +8,7 @@ the second claims the event (PostgreSQL docs, INSERT, in READ COMMITTED).
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar, get_args, overload
 from uuid import UUID
@@ -41,7 +41,7 @@ from outbox_consumers.inbox.missing_await import refuses_truth_test
 from outbox_consumers.inbox.own_pipelines import own_pipeline
 from outbox_consumers.inbox.retention import MARGIN, first_id, is_stale
 from outbox_consumers.inbox.server_run import RunCheck
-from outbox_consumers.inbox.shared_name import warn_of_shared_name
+from outbox_consumers.inbox.shared_name import has_handlers, shared_name_error
 from outbox_consumers.records.mapped_event import as_message, read_event
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
@@ -68,6 +68,7 @@ def claim(
     scope: str = ...,
     stale: OnStale = ...,
     table: str = ...,
+    shared_name: bool = ...,
 ) -> set[Id]: ...
 @overload
 def claim(
@@ -79,6 +80,7 @@ def claim(
     scope: str = ...,
     stale: OnStale = ...,
     table: str = ...,
+    shared_name: bool = ...,
 ) -> list[Event]: ...
 def claim(
     conn: ConnectionOrSession,
@@ -89,6 +91,7 @@ def claim(
     scope: str = "",
     stale: OnStale = "stop",
     table: str = DEFAULT_TABLE,
+    shared_name: bool = False,
 ) -> set[Any] | list[Event]:
     """Mark event ids as handled by `consumer`, and return those that are new.
 
@@ -97,8 +100,7 @@ def claim(
     call waits for it, up to the session's `lock_timeout`.
 
     If a `Consumer` passes the events to your code, use a different name for `consumer`, because that consumer
-    has already claimed their ids. Each process logs one warning if it skips an id under the name of a
-    `Consumer` with handlers.
+    has already claimed their ids.
 
     :param conn: A psycopg 3, psycopg2 or Django connection, or a SQLAlchemy Session or Connection. A Session
         is flushed first.
@@ -117,17 +119,23 @@ def claim(
     :param scope: A name for the source of the ids, because an id that is not a UUID, such as "42", may occur
         in several sources. `Consumer` uses the topic name. Without a scope, the id is stored as a UUIDv5 of
         its text alone.
-    :param stale: What happens to a UUIDv7 that is older than the ids that the inbox still keeps, and so may
+    :param stale: What happens to an event that is older than the ids that the inbox still keeps, and so may
         already have been handled: "stop" raises Stopped and claims nothing, "process" treats the id as new,
-        and "skip" treats it as a duplicate.
+        and "skip" treats it as a duplicate. The age comes from a UUIDv7, or else from a record's
+        `occurred_at`.
     :param table: The inbox table, as `table` or `schema.table`.
+    :param shared_name: Pass True while a `Consumer` with the same name replaces this code, and so does the
+        same work.
     :raises UsageError: If `conn` is closed, not on PostgreSQL or outside a transaction, or if an id is a
-        placeholder (empty, blank, `null`, the nil UUID).
+        placeholder (empty, blank, `null`, the nil UUID). Also for a duplicate under the name of a `Consumer`
+        with handlers, unless `shared_name` is true. Nothing is claimed then.
     :raises TypeError: For an id of another type.
     :raises InboxUnusable: If the inbox table is missing.
     """
     transaction = join_transaction(conn, "claim()")
-    return run(transaction, claim_steps(consumer, ids, table, stale, record, scope, check_name=True))
+    return run(
+        transaction, claim_steps(consumer, ids, table, stale, record, scope, check_name=not shared_name)
+    )
 
 
 @overload
@@ -139,6 +147,7 @@ async def claim_async(
     scope: str = ...,
     stale: OnStale = ...,
     table: str = ...,
+    shared_name: bool = ...,
 ) -> set[Id]: ...
 @overload
 async def claim_async(
@@ -150,6 +159,7 @@ async def claim_async(
     scope: str = ...,
     stale: OnStale = ...,
     table: str = ...,
+    shared_name: bool = ...,
 ) -> list[Event]: ...
 @must_be_awaited
 @refuses_truth_test
@@ -162,6 +172,7 @@ async def claim_async(
     scope: str = "",
     stale: OnStale = "stop",
     table: str = DEFAULT_TABLE,
+    shared_name: bool = False,
 ) -> set[Any] | list[Event]:
     """Asynchronous version of `claim`, for psycopg 3, asyncpg and SQLAlchemy.
 
@@ -169,7 +180,7 @@ async def claim_async(
     be treated as a new event.
     """
     transaction = await join_transaction_async(conn, "claim_async()")
-    steps = claim_steps(consumer, ids, table, stale, record, scope, check_name=True)
+    steps = claim_steps(consumer, ids, table, stale, record, scope, check_name=not shared_name)
     return await run_async(transaction, steps)
 
 
@@ -226,8 +237,7 @@ def claim_steps(
 
     `run` or `run_async` executes each statement and sends its rows back, so all drivers share this code.
 
-    If `check_name` is true and an id is skipped, this also checks whether `consumer` is the name of a
-    `Consumer` with handlers. If so, a warning is logged (see `warn_of_shared_name`).
+    If `check_name` is true and `consumer` is the name of a `Consumer` with handlers, a duplicate is an error.
     """
     if stale not in get_args(OnStale):
         raise UsageError(f"stale={stale!r} is not a valid policy", remedy="use stop, process or skip")
@@ -257,8 +267,10 @@ def claim_steps(
             raise inbox_missing(table) from None
         raise
 
-    if check_name and len(fresh) < len(wanted):
-        yield from warn_of_shared_name(consumer, table)
+    if check_name and len(fresh) < len(wanted) and (yield from has_handlers(consumer, table)):
+        if fresh:  # the caller may catch the error and commit
+            yield _statement("give_back", consumer, table, list(fresh))
+        raise shared_name_error(consumer)
 
     new = [item for packed, item in wanted.items() if packed in fresh]
     return set(new) if record is None else new
@@ -279,7 +291,7 @@ def _insert_ids(
     if stale == "process":
         return claimed
 
-    old = _possibly_stale(claimed)
+    old = _possibly_stale({packed_id: wanted[packed_id] for packed_id in claimed})
     if not old:
         return claimed
 
@@ -309,28 +321,44 @@ def _statement(name: str, consumer: str, table: str, ids: Sequence[bytes]) -> tu
     return sql.of(table)[name], {"consumer": consumer, "ids": PackedIds.of(ids)}
 
 
-def _possibly_stale(ids: Iterable[bytes]) -> list[bytes]:
-    """Return the ids that are old enough to be stale. All ids are kept for at least MARGIN.
+def _possibly_stale(events: Mapping[bytes, object]) -> list[bytes]:
+    """Return the ids whose events are old enough to be stale. All ids are kept for at least MARGIN.
 
     Only these ids are checked against the retention window. The window is read after the claim, so it
     reflects any maintenance run that has deleted one of the ids.
     """
     limit = first_id(datetime.now(UTC) - MARGIN / 2).bytes
-    return [packed_id for packed_id in ids if packed_id < limit and is_stale(packed_id, limit)]
+    return [packed_id for packed_id, event in events.items() if _is_older(packed_id, event, limit)]
+
+
+def _is_older(packed_id: bytes, event: object, limit: bytes) -> bool:
+    """Return whether an event is older than the UUIDv7 `limit`, by its id, or else by its `occurred_at`."""
+    if packed_id[6] >> 4 == 7:
+        return is_stale(packed_id, limit)
+    at = _occurred_at(event)
+    # An id that was derived from the record's position never returns after that record has expired.
+    return at is not None and first_id(at).bytes < limit and isinstance(event, Event) and event.has_own_id
 
 
 def _may_be_forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
-    """Return whether the inbox may have removed an id, because it is a UUIDv7 below `window`.
+    """Return whether the inbox may have removed an id. `window` is the UUIDv7 below which ids have expired.
 
-    The consumer's ids below `window` have expired. Other kinds of id can resemble an old UUIDv7. The result
-    is therefore False if `event` is an Event that occurred at least MARGIN after the timestamp in `window`.
+    Other kinds of id can resemble an old UUIDv7. The result is therefore False if `event` is an Event that
+    occurred at least MARGIN after the timestamp in `window`. The margin allows for the writer's clock.
     """
-    if not is_stale(packed_id, window):
+    at = _occurred_at(event)
+    if at is None:
+        return is_stale(packed_id, window)
+    if packed_id[6] >> 4 == 7 and not is_stale(packed_id, window):
         return False
-    with suppress(Exception):  # decoding errors are raised later, in the handler
-        if isinstance(event, Event) and (at := event.occurred_at):
-            return first_id(at - MARGIN).bytes < window
-    return True
+    return at.timestamp() - MARGIN.total_seconds() < int.from_bytes(window[:6]) / 1000
+
+
+def _occurred_at(event: object) -> datetime | None:
+    try:
+        return event.occurred_at if isinstance(event, Event) else None
+    except Exception:  # decoding errors are raised later, in the handler
+        return None
 
 
 def _pack_id(value: object, scope: str) -> bytes:
@@ -445,7 +473,8 @@ class Inbox:
 
     def find_stale(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
         """Return the events that are so old that their ids may have been removed from the inbox."""
-        if not _possibly_stale([event._packed_id for event in events]):
+        old = set(_possibly_stale({event._packed_id: event for event in events}))
+        if not old:
             return []
 
         windows = statements.execute(self._sql["read_window"], {"consumer": self._consumer}, prepare=True)
@@ -453,7 +482,8 @@ class Inbox:
             return []
 
         window = windows[0][0] or b""
-        return [event for event in events if _may_be_forgotten(event._packed_id, event, window)]
+        candidates = (event for event in events if event._packed_id in old)
+        return [event for event in candidates if _may_be_forgotten(event._packed_id, event, window)]
 
     def claim(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
         """Claim events, and return those that are not duplicates.

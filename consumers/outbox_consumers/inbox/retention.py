@@ -274,7 +274,7 @@ def drop_day(conn: psycopg.Connection[Any], table: str, partition: Partition, to
 def _record_dropped(
     conn: psycopg.Connection[Any], table: str, consumer: str, limit: UUID, detail: str
 ) -> None:
-    """Record in the journal that a consumer's UUIDv7 ids below `limit` may be gone.
+    """Record in the journal that the ids of a consumer's events from before `limit` may be gone.
 
     Claims read this limit so that they do not mistake a redelivered old event for a new one.
     """
@@ -301,7 +301,7 @@ def prune(
     UUIDv7 ids from the day of `before` or later are kept, so that their daily partition can be dropped
     instead.
 
-    The newest expired UUIDv7 is recorded in the journal, so that all ids up to it are treated as stale.
+    The time of the newest expired id is recorded in the journal, so that older events are treated as stale.
     """
     first = _ids_of(before.date())[0]
     behind = _ids_of(datetime.now(UTC).date())[1]
@@ -322,9 +322,12 @@ def _prune_range(
     conn.execute(sql.get("prefer_block_ranges"))
 
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
-    ((deleted, newest),) = cursor.execute(sql.of(table)["prune_inbox"], values, prepare=False)
-    if newest is not None:
-        _record_dropped(conn, table, expired["consumer"], UUID(int=newest.int + 1), f"{deleted} rows")
+    ((deleted, newest, last_received),) = cursor.execute(sql.of(table)["prune_inbox"], values, prepare=False)
+    limits = [] if newest is None else [UUID(int=newest.int + 1)]
+    if last_received is not None:
+        limits.append(first_id(datetime.fromtimestamp(max(0, last_received), UTC)))
+    if limits:
+        _record_dropped(conn, table, expired["consumer"], max(limits), f"{deleted} rows")
     return int(deleted)
 
 

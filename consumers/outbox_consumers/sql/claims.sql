@@ -40,9 +40,9 @@ SELECT NULL WHERE COALESCE(
     (SELECT queue FROM {job} WHERE consumer = %(parked)s AND state IN ('new', 'waiting') ORDER BY queue LIMIT 1)
 ) IS NOT NULL
 
--- name: prepare_find_handlers
--- Return a row if the columns of find_handlers exist and this role may read them. Also limit its wait for a lock.
-SELECT set_config('lock_timeout', '50ms', true)
+-- name: may_find_handlers
+-- Return a row if the columns of find_handlers exist and this role may read them.
+SELECT 1
 FROM pg_attribute
 WHERE attrelid = to_regclass(%(table)s) AND attname IN ('consumer', 'handlers')
 HAVING count(*) FILTER (WHERE has_column_privilege(attrelid, attnum, 'SELECT')) = 2

@@ -81,20 +81,18 @@ SELECT set_config('enable_indexscan', 'off', true), set_config('enable_bitmapsca
 
 -- name: prune_inbox
 -- Delete a consumer's expired rows in a range of blocks, except for the ids between `first` and `behind`.
--- Returns their number, and the newest UUIDv7 among them. An id with a time in the future is not considered.
+-- Returns their number, the newest UUIDv7 among them, and when the last of the other ids was received.
+-- An id with a time in the future counts as another id.
 WITH pruned AS (
     DELETE FROM {inbox}
     WHERE ctid >= %(first_tid)s::tid AND ctid < %(behind_tid)s::tid
       AND consumer = %(consumer)s AND received_at < %(before)s AND (event_id < %(first)s OR event_id >= %(behind)s)
-    RETURNING event_id
+    RETURNING event_id, received_at, event_id < %(first)s AND get_byte(uuid_send(event_id), 6) >> 4 = 7 AS has_time
 )
 SELECT
     (SELECT count(*) FROM pruned),
-    (
-        SELECT event_id FROM pruned
-        WHERE event_id < %(first)s AND get_byte(uuid_send(event_id), 6) >> 4 = 7
-        ORDER BY event_id DESC LIMIT 1
-    )
+    (SELECT event_id FROM pruned WHERE has_time ORDER BY event_id DESC LIMIT 1),
+    (SELECT extract(epoch FROM max(received_at))::float8 FROM pruned WHERE NOT has_time)
 
 -- name: read_forgotten
 -- Return the latest entries of the journal about events that were forgotten on request.

@@ -23,6 +23,7 @@ from support.waiting import PATIENCE_SECONDS, until
 
 PAGE = "how-to/consume-in-your-own-loop"
 EVENTS = 60
+CLIENTS = ["confluent-kafka", "aiokafka", "FastStream", "FastStream on confluent-kafka"]
 # Sequences are not rolled back, so `attempt` counts all inserts. The 20th and 40th hang; the 50th fails.
 INVOICES = """
 CREATE TABLE invoice (order_id int, total int);
@@ -73,7 +74,7 @@ def test_readme_shows_the_same_confluent_kafka_loop_as_the_guide() -> None:
     assert example_under("With confluent-kafka") in (pages.ROOT / "README.md").read_text("utf-8")
 
 
-@pytest.mark.parametrize("client", ["confluent-kafka", "aiokafka", "FastStream"])
+@pytest.mark.parametrize("client", CLIENTS)
 def test_custom_consumer_loops_from_the_guide_apply_each_event_once_despite_kills(
     bench: Bench, tmp_path: Path, client: str
 ) -> None:
@@ -100,13 +101,43 @@ def test_custom_consumer_loops_from_the_guide_apply_each_event_once_despite_kill
         with killed_afterwards(program):
             until(lambda: bench.query(HANGING))
 
-    if client != "FastStream":  # which retries without ending
+    if "FastStream" not in client:  # which retries without ending
         with killed_afterwards(program) as process:
             assert process.wait(PATIENCE_SECONDS) == 1
 
     with killed_afterwards(program):
         until(lambda: bench.query("SELECT FROM invoice WHERE total = %s", EVENTS - 1))
     assert bench.query("SELECT * FROM invoice ORDER BY 1") == [(number, number) for number in range(EVENTS)]
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_custom_consumer_loops_from_the_guide_keep_a_failing_event_while_another_partition_continues(
+    bench: Bench, tmp_path: Path, client: str
+) -> None:
+    def place(number: int, partition: int) -> None:
+        bench.send({"total": number}, kind="OrderPlaced", key=str(number), partition=partition)
+        bench.flush()
+
+    def has_invoice(number: int) -> bool:
+        return bool(bench.query("SELECT FROM invoice WHERE total = %s", number))
+
+    program = tmp_path / "billing.py"
+    program.write_text(on_bench(example_under(f"With {client}"), bench), "utf-8")
+    bench.run("CREATE TABLE invoice (order_id int, total int CONSTRAINT bug CHECK (total > 0))")
+
+    place(0, partition=0)
+    with killed_afterwards(program) as process:
+        for number in range(1, 6):
+            place(number, partition=1)
+            until(lambda: has_invoice(number) or process.poll() is not None)  # noqa: B023
+        process.terminate()
+        process.wait(PATIENCE_SECONDS)
+
+    bench.run("ALTER TABLE invoice DROP CONSTRAINT bug")
+    place(6, partition=0)
+    with killed_afterwards(program):
+        until(lambda: has_invoice(5) and has_invoice(6))
+    assert bench.query("SELECT total FROM invoice ORDER BY 1") == [(number,) for number in range(7)]
 
 
 @pytest.mark.parametrize("with_kafka", [True, False])

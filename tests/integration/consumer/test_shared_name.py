@@ -1,4 +1,4 @@
-"""`claim` warns if it skips an id under the name of a Consumer, and leaves the caller's transaction alone."""
+"""`claim` refuses a duplicate under the name of a Consumer, and leaves the caller's transaction usable."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ import outbox_consumers
 from fixtures.consumer import Bench, running
 from fixtures.stack import Database, Stack
 from outbox_consumers import DurableInbox, claim
-from outbox_consumers.inbox import job_tables, row_security, schema, shared_name
+from outbox_consumers.errors import UsageError
+from outbox_consumers.inbox import job_tables, row_security, schema
 from outbox_consumers.inbox.claims import hold_claims
 from support.user_transactions import KINDS, application
 from support.waiting import until
@@ -28,14 +29,7 @@ OBSTACLES = {
     "no column": "ALTER TABLE inbox_group DROP handlers",
     "no privilege": "REVOKE ALL ON inbox_group FROM {0}",
     "one column": "REVOKE ALL ON inbox_group FROM {0}; GRANT SELECT (consumer) ON inbox_group TO {0}",
-    "failing policy": "ALTER TABLE inbox_group ENABLE ROW LEVEL SECURITY;"
-    " CREATE POLICY tenant ON inbox_group USING (consumer = current_setting('app.tenant'))",
 }
-
-
-@pytest.fixture(autouse=True)
-def new_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_name, "_next_check", {})
 
 
 @pytest.fixture
@@ -56,19 +50,13 @@ def role(own_roles: Callable[[Stack, str], None], inbox: Database, pipeline_name
     return pipeline_name
 
 
-def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [message for message in caplog.messages if message.startswith("claim() skipped")]
-
-
 def skip_an_id(conn: psycopg.Connection[Any], name: str = "billing", table: str = "inbox") -> None:
     seen, new = uuid7(), uuid7()
     assert claim(conn, name, seen, table=table) == {seen}
     assert claim(conn, name, [seen, new], table=table) == {new}
 
 
-def test_calling_claim_with_the_name_of_an_existing_consumer_logs_one_warning(
-    bench: Bench, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_task_that_claims_under_the_name_of_its_consumer_fails(bench: Bench) -> None:
     tasks: list[UUID] = []
     app = bench.app()
     app.handler("Placed")(lambda conn, event: tasks.append(event.id))
@@ -78,39 +66,24 @@ def test_calling_claim_with_the_name_of_an_existing_consumer_logs_one_warning(
 
     with psycopg.connect(bench.dsn) as conn:
         assert [bool(claim(conn, "task", one)) for one in tasks * 2] == [True] * 5 + [False] * 5
-        assert warnings_in(caplog) == []
-        assert not any(claim(conn, "billing", one) for one in tasks)
-
-    (warning,) = warnings_in(caplog)
-    assert all(words in warning for words in ("'billing'", "a separate name", "your own loop"))
+        for one in tasks:
+            with pytest.raises(UsageError, match="pass a separate name"):
+                claim(conn, "billing", one)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_driver_warns_about_a_shared_consumer_name_even_if_a_table_is_locked(
-    inbox: Database, caplog: pytest.LogCaptureFixture, kind: str
+def test_with_every_driver_a_refused_claim_claims_nothing_and_a_replaced_loop_can_opt_in(
+    inbox: Database, kind: str
 ) -> None:
-    with application(kind, inbox.conninfo) as app, psycopg.connect(inbox.conninfo) as upgrade:
-
-        def claim_twice() -> None:
-            shared_name._next_check.clear()
-            event_id = uuid7()
-            with app.transaction():
-                assert app.call(outbox_consumers, "claim", "billing", event_id)
-                assert not app.call(outbox_consumers, "claim", "billing", event_id)
-
-        upgrade.execute("LOCK inbox_group")
-        claim_twice()
-        assert warnings_in(caplog) == []
-
-        upgrade.rollback()
-        claim_twice()
-        assert len(warnings_in(caplog)) == 1
-        assert len(upgrade.execute("TABLE inbox").fetchall()) == 2
+    seen, new = uuid7(), uuid7()
+    with application(kind, inbox.conninfo) as app, app.transaction():
+        assert app.call(outbox_consumers, "claim", "billing", seen)
+        with pytest.raises(UsageError, match="shared_name=True"):
+            app.call(outbox_consumers, "claim", "billing", [seen, new])
+        assert app.call(outbox_consumers, "claim", "billing", [seen, new], shared_name=True) == {new}
 
 
-def test_harmless_duplicates_cause_no_warning_about_a_shared_consumer_name(
-    inbox: Database, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_other_duplicates_are_skipped(inbox: Database) -> None:
     event_id = uuid7()
     with psycopg.connect(inbox.conninfo) as conn:
         skip_an_id(conn, "own loop")
@@ -119,69 +92,46 @@ def test_harmless_duplicates_cause_no_warning_about_a_shared_consumer_name(
         assert not DurableInbox("billing").put(conn, "Placed", id=event_id)
         with hold_claims(conn, "billing", [event_id], "inbox") as fresh:
             assert not fresh
-    assert warnings_in(caplog) == []
 
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("obstacle", OBSTACLES)
-def test_a_failed_check_for_a_shared_consumer_name_does_not_abort_the_transaction(
-    role: str, inbox: Database, caplog: pytest.LogCaptureFixture, obstacle: str
+def test_a_role_that_cannot_read_the_consumers_can_still_claim(
+    role: str, inbox: Database, obstacle: str
 ) -> None:
     with psycopg.connect(inbox.conninfo) as conn:
         conn.execute(OBSTACLES[obstacle].format(role).encode())
-        conn.execute(f"SET ROLE {role}; SET LOCAL lock_timeout = '7s'".encode())
-        # In a pipeline, even an error that is caught would abort the following statements.
-        with conn.transaction() if obstacle == "failing policy" else conn.pipeline():
+        conn.execute(f"SET ROLE {role}".encode())
+        with conn.pipeline():  # in which even an error that is caught would abort the following statements
             skip_an_id(conn)
-        assert conn.execute("SELECT current_setting('lock_timeout'), count(*) FROM inbox").fetchone() == (
-            "7s",
-            2,
-        )
-    assert warnings_in(caplog) == []
+        assert conn.execute("SELECT count(*) FROM inbox").fetchone() == (2,)
 
 
-def test_a_role_under_row_level_security_is_warned_about_a_shared_consumer_name(
-    role: str, inbox: Database, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_role_under_row_level_security_is_refused_too(role: str, inbox: Database) -> None:
     with psycopg.connect(inbox.conninfo) as conn:
         schema.apply(conn, row_security.steps("inbox", [role], ["billing"], jobs=False))
-        conn.execute(f"SET ROLE {role}; SET LOCAL lock_timeout = '7s'".encode())
-        skip_an_id(conn)
-        assert conn.execute("SHOW lock_timeout").fetchone() == ("7s",)
-    assert len(warnings_in(caplog)) == 1
+        conn.execute(f"SET ROLE {role}".encode())
+        with pytest.raises(UsageError):
+            skip_an_id(conn)
 
 
-def test_sharing_a_name_with_a_consumer_that_starts_later_is_logged_once_per_process(
-    database: Database, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(shared_name, "CHECK_INTERVAL_SECONDS", 0)
+def test_a_consumer_that_starts_later_is_noticed_at_once(database: Database) -> None:
     table = "Odd one.box"
     with psycopg.connect(database.conninfo) as conn:
         conn.execute('CREATE SCHEMA "Odd one"')
         schema.apply(conn, schema.steps(table))
         skip_an_id(conn, table=table)
-        assert warnings_in(caplog) == []
 
         conn.execute(START.format('"Odd one".box_group'))
-        for _ in range(2):
+        with pytest.raises(UsageError):
             skip_an_id(conn, table=table)
-        assert len(warnings_in(caplog)) == 1
-
-        with monkeypatch.context() as forked:
-            forked.setattr("os.getpid", lambda: -1)
-            skip_an_id(conn, table=table)
-        assert len(warnings_in(caplog)) == 2
 
 
 def test_a_handler_can_call_claim_for_its_own_event_only_under_another_consumer_name(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = bench.app()
-
-    @app.handler("Placed")
-    def placed(conn: psycopg.Connection[Any], event: Any) -> None:
-        claim(conn, event.data["name"], event.id)
-        claim(conn, event.data["name"], event.id)
+    app.handler("Placed")(lambda conn, event: claim(conn, event.data["name"], event.id) and None)
 
     for name in "other", "billing":
         bench.send({"name": name})

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+import traceback
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, date, datetime
 from functools import partial
@@ -15,6 +16,7 @@ from typing import Any
 from unittest import mock
 from uuid import UUID, uuid4
 
+import flask
 import psycopg
 import pytest
 import sqlalchemy as sa
@@ -305,13 +307,12 @@ def test_gevent_is_supported_for_writing_events_but_rejected_for_consumers(shop:
 
 
 @pytest.mark.parametrize("kind", SESSIONS)
-def test_closing_a_session_with_an_uncommitted_event_logs_a_warning(
-    shop: Database, kind: str, caplog: pytest.LogCaptureFixture
+def test_closing_a_session_with_an_uncommitted_event_raises_and_frees_its_connection(
+    shop: Database, kind: str
 ) -> None:
     with application(kind, shop.conninfo) as app:
         session = app.held
-        for end, warnings in ("commit", 0), ("rollback", 0), ("close", 2), ("commit", 0):
-            caplog.clear()
+        for end in "commit", "rollback", "close", "commit":
             for write in (
                 partial(app.call, outbox, "add", {}, **FIELDS),
                 partial(app.call, JOBS, "put", "Mail"),
@@ -320,30 +321,80 @@ def test_closing_a_session_with_an_uncommitted_event_logs_a_warning(
                 write()
                 app.wait(app.wait(session.begin_nested()).commit())  # savepoints decide nothing
                 app.wait(app.wait(session.begin_nested()).rollback())
-                app.wait(getattr(session, end)())
+                with pytest.raises(UsageError, match="without a commit") if end == "close" else nullcontext():
+                    app.wait(getattr(session, end)())
+                assert session.get_bind().pool.checkedout() == 0
                 app.wait(session.close())
-            assert caplog.text.count("was closed without a commit") == warnings
 
 
-def test_an_event_rolled_back_to_a_savepoint_logs_no_missing_commit_warning(
-    shop: Database, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_event_rolled_back_to_a_savepoint_needs_no_commit(shop: Database) -> None:
     with application("Session on psycopg", shop.conninfo) as app, app.held as session:
         savepoint = session.begin_nested()
         with session.begin_nested():
             outbox.add(session, {}, **FIELDS)
         savepoint.rollback()
-    assert caplog.text == ""
+    assert counts(shop)[0] == 0
 
 
-def test_a_session_closed_by_an_exception_logs_no_missing_commit_warning(
-    shop: Database, caplog: pytest.LogCaptureFixture
-) -> None:
-    with application("Session on psycopg", shop.conninfo) as app, suppress(LookupError), app.held as session:
-        session.add(Order(id=1))
-        outbox.add(session, {}, **FIELDS)
-        raise LookupError
-    assert caplog.text == ""
+def test_an_exception_that_closes_a_session_is_not_replaced(shop: Database) -> None:
+    def fail(session: Session) -> None:
+        with session:
+            session.add(Order(id=1))
+            outbox.add(session, {}, **FIELDS)
+            raise LookupError
+
+    async def fail_async(session: Any) -> None:
+        async with session:
+            session.add(Order(id=1))
+            await outbox.add_async(session, {}, **FIELDS)
+            raise LookupError
+
+    for kind, function in ("Session on psycopg", fail), ("AsyncSession on asyncpg", fail_async):
+        with application(kind, shop.conninfo) as app, pytest.raises(LookupError):
+            app.wait(function(app.held))
+
+
+def test_an_event_that_reports_an_exception_must_be_committed_too(shop: Database) -> None:
+    with application("Session on psycopg", shop.conninfo) as app:
+        try:
+            raise LookupError
+        except LookupError:
+            app.held.add(Order(id=1))
+            outbox.add(app.held, {}, **FIELDS)
+            with pytest.raises(UsageError, match="without a commit"):
+                app.held.close()
+
+
+def test_a_flask_view_may_leave_its_event_uncommitted_only_if_it_fails(shop: Database) -> None:
+    with application("scoped_session on psycopg2", shop.conninfo) as app:
+        web = flask.Flask(__name__)
+        web.teardown_appcontext(lambda error: app.held.remove())
+
+        @web.get("/<int:status>")
+        def view(status: int) -> str:
+            app.held.add(Order(id=1))
+            outbox.add(app.held, {}, **FIELDS)
+            return "forgot to commit" if status == 200 else flask.abort(status)
+
+        assert web.test_client().get("/409").status_code == 409
+        with pytest.raises(Exception) as raised:
+            web.test_client().get("/200")
+        assert "without a commit" in "".join(traceback.format_exception(raised.value))
+
+
+def test_sqlalchemy_1_is_refused_by_its_version(shop: Database) -> None:
+    program = """
+import sqlalchemy, sqlalchemy.orm
+from outbox_pipeline import outbox
+sqlalchemy.__version__ = "1.4.54"
+try:
+    outbox.add(sqlalchemy.orm.Session(), {}, aggregate_type="order", aggregate_id=1, event_type="Placed")
+except Exception as error:
+    print(type(error).__name__, error)
+"""
+    assert in_a_new_process(program, shop).startswith(
+        "UsageError outbox.add(): SQLAlchemy 2 is needed, not 1.4.54"
+    )
 
 
 def test_a_sqlalchemy_session_refuses_to_commit_if_an_outbox_write_was_not_awaited(shop: Database) -> None:

@@ -96,7 +96,7 @@ def join_transaction(
     Unless `allow_autocommit` is set, autocommit mode outside a transaction also raises UsageError. If only
     the transaction of Django's TestCase prevents that error, a MissingAtomicWarning is issued.
 
-    With `expect_commit`, a SQLAlchemy session logs a warning if it is closed without a commit or rollback.
+    With `expect_commit`, a SQLAlchemy session raises UsageError if it is closed without a commit or rollback.
     With `allow_sqlite`, an ORM on SQLite is accepted too, but our statements cannot be executed there.
     """
     kind = _kind_of(held, caller, asynchronous=False)
@@ -185,6 +185,8 @@ def must_be_awaited(function: F) -> F:
 
 @lru_cache
 def _adapter(name: str) -> Any:
+    if name == "sqlalchemy" and (version := sys.modules[name].__version__).startswith(("0.", "1.")):
+        raise UsageError(f"SQLAlchemy 2 is needed, not {version}", remedy="pip install 'SQLAlchemy>=2'")
     return import_module(f"{__name__}.{name}")
 
 

@@ -11,9 +11,9 @@ written.
 from __future__ import annotations
 
 import inspect
-import logging
 import sys
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Any, Final
 
 from sqlalchemy import Connection, event
@@ -30,8 +30,6 @@ from outbox_connectors.shared.clients.drivers.protocol import (
     pyformat,
 )
 
-log = logging.getLogger("outbox_connectors")
-
 # Keys of Session.info.
 _CALLS: Final = "outbox_calls"  # our coroutines of this transaction
 _UNCOMMITTED: Final = "outbox_uncommitted"  # the first _Write of this transaction; None after its end
@@ -41,6 +39,7 @@ _UNCOMMITTED: Final = "outbox_uncommitted"  # the first _Write of this transacti
 class _Write:
     caller: str
     savepoint: SessionTransaction | None  # in which it was made
+    during: BaseException | None  # the exception that was being handled then
 
 
 @dataclass
@@ -156,7 +155,7 @@ def _forget_calls(session: Session, transaction: SessionTransaction) -> None:
 
 
 def expect_commit(held: Any, caller: str) -> None:
-    """Log a warning if the session is closed before this transaction is committed or rolled back."""
+    """Make the session raise UsageError if it is closed before this transaction's commit or rollback."""
     session = _session_of(held)
     if session is None or isinstance(session.get_bind(), Connection):  # its owner ends the transaction
         return
@@ -164,10 +163,47 @@ def expect_commit(held: Any, caller: str) -> None:
     if _UNCOMMITTED not in session.info:
         event.listen(session, "after_commit", _note_commit)
         event.listen(session, "after_rollback", _note_rollback)
-        event.listen(session, "after_transaction_end", _warn_if_undecided)
+        event.listen(session, "after_transaction_end", _raise_if_undecided)
+        _watch_async_close(session)
 
     if session.info.get(_UNCOMMITTED) is None:
-        session.info[_UNCOMMITTED] = _Write(caller, session.get_nested_transaction())
+        session.info[_UNCOMMITTED] = _Write(caller, session.get_nested_transaction(), sys.exception())
+        _watch_flask_request(session)
+
+
+def _forget_if_failing(session: Session) -> None:
+    """Treat an exception that was raised after the write as a rollback."""
+    write = session.info.get(_UNCOMMITTED)
+    if write is not None and sys.exception() not in (None, write.during):
+        session.info[_UNCOMMITTED] = None
+
+
+def _watch_async_close(session: Session) -> None:
+    """Look for an exception when an AsyncSession's `close` is called. It then runs in another task."""
+    extension = sys.modules.get("sqlalchemy.ext.asyncio")
+    if extension is None or (asynchronous := extension.async_session(session)) is None:
+        return
+    original = asynchronous.close
+
+    def close() -> Any:
+        _forget_if_failing(session)
+        return original()
+
+    asynchronous.close = close
+
+
+def _watch_flask_request(session: Session) -> None:
+    """Treat an error response as a rollback. Flask closes the session after it has handled the exception."""
+    flask = sys.modules.get("flask")
+    if flask is None or not flask.has_request_context():
+        return
+
+    def note_response(response: Any) -> Any:
+        if response.status_code >= HTTPStatus.BAD_REQUEST:
+            session.info[_UNCOMMITTED] = None
+        return response
+
+    flask.after_this_request(note_response)
 
 
 def _note_commit(session: Session) -> None:
@@ -187,21 +223,20 @@ def _note_rollback(session: Session) -> None:
         session.info[_UNCOMMITTED] = None
 
 
-def _warn_if_undecided(session: Session, transaction: SessionTransaction) -> None:
-    """Log a warning if the outermost transaction ends and a write was neither committed nor rolled back.
+def _raise_if_undecided(session: Session, transaction: SessionTransaction) -> None:
+    """Raise if the outermost transaction has ended, and a write was neither committed nor rolled back.
 
-    Nothing is logged while an exception is being handled.
+    SQLAlchemy has returned the connection to its pool by now, and the session can be used again.
     """
-    write = session.info.get(_UNCOMMITTED)
-    if transaction.parent is not None or write is None:
+    if transaction.parent is not None:
         return
 
-    session.info[_UNCOMMITTED] = None
-    if sys.exception() is None:  # an exception that leaves the session's block is as good as a rollback
-        log.warning(
-            "what %s wrote is lost, because its session was closed without a commit. Call it before you "
-            "commit your data, or call rollback() to discard the write on purpose",
-            write.caller,
+    _forget_if_failing(session)
+    write, session.info[_UNCOMMITTED] = session.info.get(_UNCOMMITTED), None
+    if write is not None:
+        raise UsageError(
+            f"what {write.caller} wrote is lost, because its session was closed without a commit",
+            remedy="call it before you commit your data, or call rollback() to discard the write on purpose",
         )
 
 
