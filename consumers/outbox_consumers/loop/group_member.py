@@ -35,8 +35,8 @@ from outbox_consumers.loop.position import Partition
 from outbox_consumers.loop.progress import GroupProgress, PositionChanged, RefusedOffset
 from outbox_consumers.loop.saved_positions import SaveResult
 from outbox_consumers.loop.topic_listing import TopicListing, refused_client
+from outbox_consumers.loop.topic_patterns import SubscribedTopics
 from outbox_consumers.processes.counters import ConsumerCounters
-from outbox_consumers.records.subscription import includes_topic
 
 log = logging.getLogger("outbox_consumers")
 
@@ -145,7 +145,8 @@ class GroupMember:
         self._paused_before: set[Partition] = set()  # every partition that was ever paused
         self._to_resume: set[Partition] = set()
         self.progress = progress
-        self._listing: TopicListing  # set by `open`
+        self._listing: TopicListing  # this and the next are set by `open`
+        self._subscribed: SubscribedTopics
         self._incremental = self._consumer_protocol or "cooperative" in settings.get(
             "partition.assignment.strategy", ""
         )
@@ -160,7 +161,6 @@ class GroupMember:
         self._connection_watch = ConnectionWatch()
         self._existing_topic: str | None = None  # a request about a missing topic could create it
         self._deleted: set[str] = set()  # topics missing at the last check; they may be recreated
-        self._first_topics: list[str] = []  # checked while no partition is assigned
         self._rejoin_at = math.inf
         self._unstored: dict[Partition, Message] = {}  # the last record returned, until it is stored
         self._refused: dict[Partition, RefusedOffset] = {}
@@ -192,8 +192,9 @@ class GroupMember:
                 remedy="create it (outboxctl apply), or correct topics=[...]",
             )
 
-        self._first_topics = [topic for topic in known if includes_topic(self._topics, topic)]
-        self._join(self._first_topics)
+        interval_ms = int(self._settings["topic.metadata.refresh.interval.ms"])
+        self._subscribed = SubscribedTopics(self._topics, known, self._listing.read_names_once, interval_ms)
+        self._join(self._subscribed.names)
 
     @property
     def reachable(self) -> bool:
@@ -204,7 +205,6 @@ class GroupMember:
         """Create the client and subscribe. On failure, close the client and raise the error.
 
         `topics` is given only at the first join, to read or store the group's start offsets in these topics.
-        The client always subscribes to the topics that were passed to the constructor.
         """
         try:
             client = self._client = Consumer(self._settings)
@@ -227,7 +227,10 @@ class GroupMember:
             raise self._listing.unreachable(reason) from None
 
     def _subscribe(self, client: Consumer) -> None:
-        client.subscribe(self._topics, self._on_assign, self._on_revoke, self._on_revoke)
+        if self._subscribed.names:
+            client.subscribe(self._subscribed.names, self._on_assign, self._on_revoke, self._on_revoke)
+        else:
+            client.unsubscribe()
 
     def _finish_interrupted_rebalance(self, client: Consumer) -> None:
         """Start a rebalance if this static member's predecessor has left partitions without an owner.
@@ -238,7 +241,7 @@ class GroupMember:
         assignment of the first round and starts no rebalance (KIP-345). With group.protocol=consumer the
         broker drives the rounds itself.
         """
-        topics = {*self._first_topics, *(topic for topic, _ in self.progress.partitions)}
+        topics = {*self._subscribed.names, *(topic for topic, _ in self.progress.partitions)}
         try:
             unowned = self._listing.find_unowned(self._settings["group.id"], topics, RETRY_SECONDS)
         except (KafkaException, OutboxError) as error:
@@ -277,6 +280,8 @@ class GroupMember:
             self._rejoin()
 
         client = self._require_client()
+        if self._subscribed.refresh():
+            self._subscribe(client)
         self._pause_while_commits_stall(client)
         if time.monotonic() >= self._check_owners_at and self.reachable:
             self._finish_interrupted_rebalance(client)
@@ -323,7 +328,7 @@ class GroupMember:
             self._advance_idle_partitions(client)
 
             assigned = {topic for topic, _ in self.progress.partitions}
-            topics = self._listing.describe(assigned or self._first_topics[:1], CHECK_SECONDS * 2)
+            topics = self._listing.describe(assigned or self._subscribed.names[:1], CHECK_SECONDS * 2)
             self._kafka_log.note_response()
             self._existing_topic = next(iter(topics), None)
 

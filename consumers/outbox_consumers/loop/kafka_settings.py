@@ -13,8 +13,7 @@ log = logging.getLogger("outbox_consumers")
 
 MAX_POLL_INTERVAL_MS: Final = 300_000  # librdkafka's default
 
-# How often a client with a pattern subscription lists topics. With the default of five minutes, a new topic
-# was read 291 s after its first event (measured with librdkafka 2.16).
+# How often a consumer with a topic pattern lists the topics.
 PATTERN_REFRESH_MS: Final = 2000
 
 # property -> (its fixed value, what another value would do). Source: librdkafka's CONFIGURATION.md.

@@ -90,6 +90,10 @@ class TopicListing:
                 raise missing_acl("READ", f"topic {name}", self.where)
         return known
 
+    def read_names_once(self) -> set[str]:
+        """Return the names of the visible topics, without diagnosing an error. Any thread may call this."""
+        return set(self.admin.list_topics(timeout=self._seconds).topics)
+
     def describe(self, names: Collection[str], seconds: float) -> dict[str, tuple[str, int]]:
         """Return the id and the number of partitions of each existing topic. Kafka errors propagate."""
         if not names:
