@@ -17,6 +17,7 @@ OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9]*(?:-[a-z0-9]+)*")
 FILES = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
 # The options of pg_restore, Docker Compose and Kafka's tools, by the file that names them.
 FOREIGN = {
+    "0003_format_4.py": "--check",  # of manage.py migrate
     "invocation.py": "--pythonpath --settings",  # of manage.py
     "definition_file.py": "--volumes",
     "event_topics.py": "--add-config --alter --bootstrap-server --partitions",

@@ -38,7 +38,7 @@ def topic_resource(topic: TopicSpec, cluster: str, api: str) -> dict[str, Any]:
         "spec": {
             "topicName": topic.name,
             "partitions": topic.partitions,
-            "replicas": topic.replication_factor,
+            **({"replicas": topic.replication_factor} if topic.replication_factor else {}),
             **({"config": dict(topic.config)} if topic.config else {}),
         },
     }
@@ -67,9 +67,9 @@ def as_yaml(document: Mapping[str, Any]) -> str:
 
 
 def read_connectors(text: str, source: str) -> list[dict[str, Any]]:
-    """Return each KafkaConnector in `text` as `{"name", "config"}`. Raises UsageError for invalid input."""
+    """Return each KafkaConnector in `text` as `connector_of` does. Raises UsageError for invalid input."""
     try:
-        documents = list(yaml.load_all(text, Loader=yaml.BaseLoader))  # every scalar stays text
+        documents = list(yaml.load_all(text, Loader=_TextLoader))
     except (yaml.YAMLError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         raise UsageError("is not YAML", where=f"{source}:{mark.line + 1}" if mark else source) from None
@@ -80,12 +80,30 @@ def read_connectors(text: str, source: str) -> list[dict[str, Any]]:
 
 
 def connector_of(document: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a KafkaConnector resource to `{"name", "config"}`."""
+    """Convert a KafkaConnector resource to `{"name", "config"}`, with any other field as `spec.FIELD`."""
     spec = _mapping(document, "spec")
     config = {key: spec[field] for field, key in _IN_SPEC.items() if field in spec} | _mapping(spec, "config")
-    return {"name": _mapping(document, "metadata").get("name"), "config": config}
+    others = {f"spec.{field}": value for field, value in spec.items() if field not in (*_IN_SPEC, "config")}
+    return {"name": _mapping(document, "metadata").get("name"), "config": config, **others}
 
 
 def _mapping(document: Mapping[str, Any], key: str) -> dict[str, Any]:
-    member = document.get(key)
-    return member if isinstance(member, dict) else {}
+    """Return a member of a document, with YAML's merge keys resolved. Each merged mapping is read once."""
+    merged: dict[str, Any] = {}
+    seen, waiting = set(), [document.get(key)]
+    while waiting:
+        part = waiting.pop()
+        if id(part) not in seen and isinstance(part, dict | list):
+            seen.add(id(part))
+            if isinstance(part, dict):
+                merged |= {name: value for name, value in part.items() if name != "<<" and name not in merged}
+            waiting += [part.get("<<")] if isinstance(part, dict) else reversed(part)
+    return merged
+
+
+class _TextLoader(yaml.BaseLoader):
+    """Keeps every scalar as text, except for an unquoted null."""
+
+    def construct_scalar(self, node: Any) -> Any:
+        text = super().construct_scalar(node)
+        return None if node.style is None and text in ("~", "null", "Null", "NULL") else text

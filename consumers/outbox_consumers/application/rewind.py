@@ -1,15 +1,17 @@
-"""Rewind a consumer group to a point in time, and optionally delete one type's event ids from the inbox.
+"""Rewind a consumer group to a point in time, and optionally delete some types' event ids from the inbox.
 
 `plan_rewind` reads the records from that time on and looks their ids up in the inbox, because the inbox does
 not store event types. `rewind` makes the change. It can be repeated after any interruption.
 
 A redelivered event would be parked behind any newer parked events with the same key. To preserve the order,
 these newer events and their ids are deleted, and are read from Kafka again too.
+
+A rewind that is limited to some types leaves the positions where they are, and adds debts to them.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -22,6 +24,7 @@ from confluent_kafka import TopicPartition
 
 from outbox_connectors.errors import Failed, Refused
 from outbox_consumers import sql
+from outbox_consumers.application.account import HandlerStarts
 from outbox_consumers.application.topics import event_reader, group_of, type_text, undecodable
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import MissingTopic
@@ -33,11 +36,24 @@ from outbox_consumers.inbox.key_order import queue_of
 from outbox_consumers.inbox.sampling import WHOLE_TABLE
 from outbox_consumers.loop import unknown_types
 from outbox_consumers.loop.consumer_topics import ConsumerTopics
-from outbox_consumers.loop.position import Partition
+from outbox_consumers.loop.position import Debt, Partition, Position, stored_name
 from outbox_consumers.loop.saved_positions import SavedPositions
+from outbox_consumers.loop.stored_groups import groups_of, history_of, read_groups
 
 _IDS_PER_STATEMENT: Final = 50_000
 _UNCHANGED: Final = "nothing was changed"
+
+
+@dataclass(frozen=True, slots=True)
+class RewindRequest:
+    """The time to go back to, and the types concerned."""
+
+    moment: datetime
+    forgotten: frozenset[bytes] = frozenset()  # types whose applied events are to be applied again
+    only: frozenset[bytes] = frozenset()  # if not empty, no other types but `forgotten` are delivered
+
+    def delivers(self, event_type: bytes | None) -> bool:
+        return not self.only or event_type in self.only or event_type in self.forgotten
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,13 +71,16 @@ class OffsetMove:
 class RewindPlan:
     """The offset changes that a rewind will make, and the events that they affect."""
 
-    moment: datetime
+    request: RewindRequest
     moves: Sequence[OffsetMove]
     new: Counter[str]  # by type: events that are not in the inbox, and will be handled
+    from_before_start: Counter[str]  # those of them that are older than their handler
+    receivers: int  # the number of handlers that get events which the group has passed
+    left_by_earlier_handler: Counter[bytes]  # by type: known events that a new handler would not get
     known: int  # events that are in the inbox
     to_forget: Sequence[bytes]  # ids of known events
-    waiting: int  # events of the type to forget that stay parked or queued
-    to_read_again: Mapping[int, bytes]  # parked events that would overtake older ones: id by position
+    waiting: int  # events of the types to forget that stay parked or queued
+    to_read_again: Mapping[int, Event]  # parked events that would overtake older ones, by position
     too_old: int  # events that may have been applied, but whose ids may have expired
     too_old_to_forget: int  # known events that would be stale without their ids
     inbox_since: datetime | None  # set if the inbox has removed the ids of events after `moment`
@@ -71,10 +90,9 @@ def plan_rewind(
     consumer: Consumer,
     topics: ConsumerTopics,
     conn: psycopg.Connection[Any],
-    moment: datetime,
-    forgotten_type: bytes | None,
+    request: RewindRequest,
 ) -> RewindPlan:
-    """Plan a rewind to the first records at or after `moment`, without changing anything.
+    """Plan a rewind to the first records at or after the requested time, without changing anything.
 
     Raises Refused if the group has members, or if queued or parked events that cannot be read again would
     overtake older events. Raises Failed if the group has never read its topics, if no topic matches, or if a
@@ -84,14 +102,23 @@ def plan_rewind(
         raise MissingTopic(f"no topic matches {', '.join(consumer.topics)}", where=str(topics.listing.where))
     topics.refuse_members(topics.group)
     current = _read_current_offsets(consumer, topics, conn)
-    later = topics.read_offsets_from(moment)
+    if request.only and _read_starts(consumer, topics, conn) is None:
+        raise Failed(
+            f"a rewind of some types needs saved positions, and group {topics.group} has none in this inbox",
+            remedy="start the consumer once, stop it, and run this again",
+        )
+
+    later = topics.read_offsets_from(request.moment)
     every = topics.read_offsets_from(datetime.fromtimestamp(0, UTC))
     moves = []
     for partition, held in topics.offsets.items():
         truncated = held.start > 0 and later[partition].start == every[partition].start
         target = min(current[partition], later[partition].start)
         moves.append(OffsetMove(*partition, current[partition], target, truncated))
-    tally = _EventTally(consumer, conn, moment, forgotten_type)
+
+    groups = groups_of(consumer.name, read_groups(conn, consumer.table))
+    starts = HandlerStarts(groups, topics.topic_ids)
+    tally = _EventTally(consumer, conn, request, current, starts)
     for events in _read_events(consumer, topics, later):
         tally.add(events)
     if tally.overtaking:
@@ -100,17 +127,33 @@ def plan_rewind(
             remedy="let the application finish them, then stop it and run this again",
         )
     return RewindPlan(
-        moment,
+        request,
         moves,
         Counter(map(type_text, tally.new.values())),
+        Counter(map(type_text, tally.from_before_start.values())),
+        len(tally.receivers),
+        _left_by_earlier_handlers(request, starts, tally),
         len(tally.known),
         sorted(tally.to_forget),
         tally.waiting,
         tally.to_read_again,
         len(tally.too_old),
         len(tally.too_old_to_forget),
-        _read_inbox_since(consumer, conn, moment),
+        _read_inbox_since(consumer, conn, request.moment),
     )
+
+
+def _left_by_earlier_handlers(
+    request: RewindRequest, starts: HandlerStarts, tally: _EventTally
+) -> Counter[bytes]:
+    """Count the known events of the types that the rewind is meant for, if they had another handler."""
+    history, left = history_of(starts.groups), Counter[bytes]()
+    for (topic, event_type), ids in tally.skipped.items():
+        past = history.get((topic, event_type.decode(errors="replace")))
+        is_meant = request.only or not tally.receivers or event_type in tally.receivers
+        if past and past.was_removed and (is_meant or not starts.is_deployed(topic, event_type)):
+            left[event_type] += len(ids)
+    return left
 
 
 def rewind(
@@ -123,20 +166,39 @@ def rewind(
     """
     targets = {(move.topic, move.partition): move.target for move in plan.moves}
     saved = SavedPositions(consumer.table, topics.key_of(consumer.name))
+    request = plan.request
+    only = {stored_name(event_type) for event_type in request.only and request.only | request.forgotten}
     with conn.transaction():
         forgotten = forget(consumer, conn, plan)
-        unknown_types.remove_rewound(conn, consumer.table, consumer.name, consumer._routes, plan.moment)
+        unknown_types.remove_rewound(
+            conn, consumer.table, consumer.name, consumer._routes, request.moment, only
+        )
 
         starts = _read_starts(consumer, topics, conn)
         if starts is None:  # such as an application's own loop, which has no saved positions
             topics.commit([TopicPartition(*at, target) for at, target in targets.items()], _UNCHANGED)
         else:
             current = topics.read_positions(conn, saved, starts)
-            moved = {
-                at: current[at].moved_to(min(target, current[at].offset)) for at, target in targets.items()
-            }
+            moved = {at: _rewound(current[at], at, target, only, plan) for at, target in targets.items()}
             topics.move(conn, saved, moved, _UNCHANGED)
     return forgotten
+
+
+def _rewound(
+    position: Position, partition: Partition, target: int, only: set[str], plan: RewindPlan
+) -> Position:
+    if not only:
+        return position.moved_to(min(target, position.offset))
+
+    since = max(0, int(plan.request.moment.timestamp() * 1000))
+    position = position.owing_also(dict.fromkeys(only, Debt(target, position.offset, since)))
+    for event in plan.to_read_again.values():
+        topic, number, offset = event.position
+        if (topic, number) == partition:
+            position = position.owing_also(
+                {stored_name(event.raw_type or b""): Debt(offset, offset + 1, since)}
+            )
+    return position.moved_to(position.offset)
 
 
 def forget(consumer: Consumer, conn: psycopg.Connection[Any], plan: RewindPlan) -> int:
@@ -144,11 +206,11 @@ def forget(consumer: Consumer, conn: psycopg.Connection[Any], plan: RewindPlan) 
 
     Returns the number of ids deleted. Parked events are not counted, because they were never applied.
     """
-    reason = f"rewind of group {group_of(consumer)} to {plan.moment.isoformat()}"
+    reason = f"rewind of group {group_of(consumer)} to {plan.request.moment.isoformat()}"
     if plan.to_read_again:
         entries = [{"position": position} for position in plan.to_read_again]
         removed = parked.discard(conn, entries, consumer.table)  # one that was handled meanwhile keeps its id
-        ids = [plan.to_read_again[entry["position"]] for entry in removed]
+        ids = [plan.to_read_again[entry["position"]]._packed_id for entry in removed]
         _forget_ids(consumer, conn, ids, f"parked events, to be read again after the {reason}")
     return _forget_ids(consumer, conn, plan.to_forget, reason)
 
@@ -229,15 +291,19 @@ class _EventTally:
         self,
         consumer: Consumer,
         conn: psycopg.Connection[Any],
-        moment: datetime,
-        forgotten_type: bytes | None,
+        request: RewindRequest,
+        current: Mapping[Partition, int],
+        starts: HandlerStarts,
     ) -> None:
         self.new: dict[bytes, bytes | None] = {}  # id: type
+        self.from_before_start: dict[bytes, bytes | None] = {}
+        self.receivers: set[bytes | None] = set()  # the types of which passed events reach a handler
+        self.skipped: defaultdict[tuple[str, bytes], set[bytes]] = defaultdict(set)  # ids by topic and type
         self.known: set[bytes] = set()
         self.to_forget: set[bytes] = set()
         self.too_old: set[bytes] = set()
         self.too_old_to_forget: set[bytes] = set()
-        self.to_read_again: dict[int, bytes] = {}  # position in the job table: id
+        self.to_read_again: dict[int, Event] = {}  # by position in the job table
         self.overtaking = 0
         self._waiting_of_type: set[bytes] = set()
         self._waiting_rows = _read_waiting_rows(consumer, conn)
@@ -245,14 +311,18 @@ class _EventTally:
         self._consumer = consumer
         self._conn = conn
         self._inbox = Inbox(consumer.name, consumer.table)
-        self._moment = moment
-        self._forgotten_type = forgotten_type
+        self._request = request
+        self._moment = request.moment
+        self._current = current
+        self._starts = starts
         self._now = datetime.now(UTC)
 
     @property
     def waiting(self) -> int:
-        """The number of events of the selected type that remain parked or queued, and so keep their ids."""
-        return len(self._waiting_of_type.difference(self.to_read_again.values()))
+        """The number of events of the types to forget that remain parked or queued, and so keep their ids."""
+        return len(
+            self._waiting_of_type.difference(event._packed_id for event in self.to_read_again.values())
+        )
 
     def add(self, events: Sequence[Event]) -> None:
         """Add events to the counts. The events of each partition must be passed in order."""
@@ -265,20 +335,36 @@ class _EventTally:
             packed_id = event._packed_id
             reaches_handler = packed_id not in stale or self._consumer._routes.trusts_stale
             if packed_id not in known:
-                if packed_id in stale or self._may_have_expired(event):
-                    self.too_old.add(packed_id)
-                else:
-                    self.new[packed_id] = event.raw_type
-                if reaches_handler:
-                    self._queues_to_handle.add(queue_of(event))
+                if self._request.delivers(event.raw_type):
+                    self._add_unknown(event, is_stale=packed_id in stale, reaches_handler=reaches_handler)
             elif packed_id in self._waiting_rows:
                 self._add_waiting(event, can_be_read_again=reaches_handler)
             elif packed_id in forgettable:
                 if reaches_handler:
                     self.to_forget.add(packed_id)
+                    self.receivers.add(event.raw_type)
                     self._queues_to_handle.add(queue_of(event))
                 else:
                     self.too_old_to_forget.add(packed_id)
+            elif self._request.delivers(event.raw_type) and event.raw_type not in self._request.forgotten:
+                self.skipped[event.position[0], event.raw_type or b""].add(packed_id)
+
+    def _add_unknown(self, event: Event, *, is_stale: bool, reaches_handler: bool) -> None:
+        if is_stale or self._may_have_expired(event):
+            self.too_old.add(event._packed_id)
+        else:
+            self.new[event._packed_id] = event.raw_type
+        if not reaches_handler:
+            return
+
+        self._queues_to_handle.add(queue_of(event))
+        topic, number, offset = event.position
+        partition = topic, number
+        if offset < self._current[partition] and not self._starts.owes(partition, offset, event.raw_type):
+            self.receivers.add(event.raw_type)
+            start = self._starts.find(partition, event.raw_type)
+            if event.raw_type in self._consumer._routes.by_type and (start is None or offset < start):
+                self.from_before_start[event._packed_id] = event.raw_type
 
     def _add_waiting(self, event: Event, *, can_be_read_again: bool) -> None:
         """Keep a parked event or a job from being applied before an older event of its key.
@@ -288,14 +374,15 @@ class _EventTally:
         event that has already been applied.
         """
         row = self._waiting_rows[event._packed_id]
-        is_of_type = event.raw_type == self._forgotten_type
+        is_of_type = event.raw_type in self._request.forgotten
         if is_of_type:
             self._waiting_of_type.add(event._packed_id)
         is_copy = event.position != row.record  # for example from a replay; irrelevant to the order
         if is_copy or queue_of(event) not in self._queues_to_handle:
             return
-        if row.parked and can_be_read_again:
-            self.to_read_again[row.position] = event._packed_id
+        can_be_owed = event.raw_type is not None or not self._request.only
+        if row.parked and can_be_read_again and can_be_owed:
+            self.to_read_again[row.position] = event
         elif row.parked or is_of_type:
             self.overtaking += 1
 
@@ -304,9 +391,9 @@ class _EventTally:
 
         Such an event can have a later record after a replay or a connector restart.
         """
-        if self._forgotten_type is None:
+        if not self._request.forgotten:
             return set()
-        chosen = [event for event in events if event.raw_type == self._forgotten_type]
+        chosen = [event for event in events if event.raw_type in self._request.forgotten]
         chosen = [event for event in chosen if not self._may_be_renewed(event)]
         ids = [event.id for event in chosen]
         values = {"consumer": self._consumer.name, "ids": ids, "moment": self._moment}

@@ -24,11 +24,12 @@ from outbox_connectors.shared.clients.drivers import PackedIds
 from outbox_consumers import sql
 from outbox_consumers.application import Application, rename
 from outbox_consumers.application.rename import RenamePlan
-from outbox_consumers.application.topics import event_reader, group_of, open_topics, receiver_of
+from outbox_consumers.application.topics import event_reader, group_of, open_topics, receiver_of, undecodable
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import MissingTopic
 from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
 from outbox_consumers.loop.consumer_topics import open_consumer_topics
+from outbox_consumers.loop.event_reader import decoder_error
 from outbox_consumers.loop.handled_events import describe_events, find_defined
 from outbox_consumers.loop.offsets import starts_in
 from outbox_consumers.loop.stored_groups import (
@@ -158,6 +159,7 @@ def _find_other_ids(receiver: Consumer, conn: psycopg.Connection[Any], plan: Ren
     """Read the former name's topics, and return the ids of its events that are not taken over.
 
     Copies of these ids would make the consumer's other handlers skip events, also after a later rewind.
+    Raises Failed if the decoder fails.
     """
     inbox, settings = Inbox(plan.former_name, receiver.table), receiver._settings
     ids: set[bytes] = set()
@@ -167,6 +169,9 @@ def _find_other_ids(receiver: Consumer, conn: psycopg.Connection[Any], plan: Ren
             reader = event_reader(receiver, topics)
             for records in topics.read(topics.offsets):
                 events = [reader.identify(record) for record in records]
+                for event in events:
+                    if (error := decoder_error(event)) is not None:
+                        raise undecodable(event, error)
                 claimed = inbox.find_handled(OwnStatements(conn), events)
                 ids |= claimed.difference(event._packed_id for event in events if event.raw_type in moved)
     return list(ids)

@@ -72,6 +72,12 @@ class RecordBatch:
         return RecordBatch(self.records, events, untyped, unhandled, len(left_out))
 
 
+def decoder_error(event: Event) -> Exception | None:
+    """Return the error if an event could not be decoded for a reason outside its record."""
+    error: Exception | None = getattr(event, "error", None)
+    return None if isinstance(error, Reject) else error
+
+
 class EventReader:
     """Converts Kafka records to events and selects their handlers, for one run of a consumer."""
 
@@ -155,8 +161,7 @@ class EventReader:
         if self._layout is None:
             return None
         for event in batch.events:
-            error = getattr(event, "error", None)
-            if error is not None and not isinstance(error, Reject):
+            if (error := decoder_error(event)) is not None:
                 return event, error
         return None
 

@@ -21,6 +21,11 @@ def stored_name(event_type: bytes) -> str:
     return quote(event_type[:MAX_NAME_BYTES])
 
 
+def ignored_names(ignored: Collection[bytes]) -> frozenset[str]:
+    """Return the stored names of ignored types. The name that the excess types share is stored as it is."""
+    return frozenset(OTHER_TYPES if name == OTHER_TYPES.encode() else stored_name(name) for name in ignored)
+
+
 @dataclass(frozen=True, slots=True)
 class Debt:
     """The offsets between which a partition has events of one type that are owed to a handler."""

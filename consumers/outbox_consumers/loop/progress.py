@@ -44,6 +44,7 @@ from outbox_consumers.loop.position import (
     Partition,
     Position,
     choose_position,
+    ignored_names,
     is_owed,
     stored_name,
 )
@@ -104,7 +105,7 @@ class GroupProgress:
         self._rules = rules
         self._counters = counters
         self._group = GroupRegistration(rules, bookkeeping, history)
-        self._ignored = frozenset(map(stored_name, ignored))
+        self._ignored = ignored_names(ignored)
         self._table: SavedPositions  # set by `open`
         self._positions: dict[Partition, Position] = {}
         self._saved: dict[Partition, Position] = {}

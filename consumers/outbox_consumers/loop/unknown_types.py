@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import reduce
 from math import inf
@@ -29,7 +29,7 @@ from outbox_consumers.identity import NIL
 from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
 from outbox_consumers.loop.event_reader import RecordBatch
 from outbox_consumers.loop.group_member import partition_of
-from outbox_consumers.loop.position import Debt, Partition, stored_name
+from outbox_consumers.loop.position import Debt, Partition, ignored_names, stored_name
 from outbox_consumers.loop.progress import SAVE_SECONDS, GroupProgress
 from outbox_consumers.loop.saved_positions import cancel_debts
 from outbox_consumers.processes.skipped_types import MAX_TYPES, OTHER_TYPES
@@ -66,7 +66,7 @@ class UnknownTypes:
         self._group = group
         self._routes = routes
         self._identify = identify
-        self._ignored = frozenset(map(stored_name, routes.ignored))
+        self._ignored = ignored_names(routes.ignored)
         self._skipped: dict[str, int] = {}  # by stored type: the lowest timestamp, in milliseconds
         # By partition and type: the id of each event that no entry covers yet, and where its record is.
         self._unchecked: dict[tuple[Partition, bytes], list[tuple[bytes, Debt]]] = {}
@@ -173,12 +173,22 @@ def _span_of(records: Sequence[Message]) -> Debt:
 
 
 def remove_rewound(
-    conn: psycopg.Connection[Any], table: str, consumer: str, routes: Routes, moment: datetime
+    conn: psycopg.Connection[Any],
+    table: str,
+    consumer: str,
+    routes: Routes,
+    moment: datetime,
+    only: Collection[str],
 ) -> None:
-    """Remove an unknown type if a rewind to `moment` delivers all its skipped events to a handler."""
+    """Remove an unknown type if a rewind to `moment` delivers all its skipped events to a handler.
+
+    `only` has the stored names of the types to which the rewind is limited, if any.
+    """
     handled = {stored_name(event_type) for event_type in routes.by_type if isinstance(event_type, bytes)}
     rewound = []
     for name, milliseconds in _read(conn, table, consumer).items():
+        if only and name not in only:
+            continue
         has_route = name in handled or routes.fallback is not None
         # The types beyond the limit have no names. The consumer stores those again that are still unknown.
         if (has_route or name == OTHER_TYPES) and milliseconds >= int(moment.timestamp() * 1000):

@@ -92,21 +92,6 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
 COMMANDS = {name: command for group in _GROUPS.values() for name, command in group.items()}
 
 _OF_A_CLUSTER = ("status", "watch")  # with --url alone, these show all of its connectors
-# A user who repeats one of these options expects all the values to be used, not just the last one.
-_SELECTING_OPTIONS = (
-    *(
-        "--aggregate",
-        "--aggregate-type",
-        "--connector",
-        "--consumer",
-        "--error",
-        "--file",
-        "--headers",
-        "--id",
-    ),
-    *("--inbox", "--key", "--notify", "--on-change", "--scope", "--slot", "--standby", "--table", "--topic"),
-    *("--type", "--url"),
-)
 _OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # these commands have their own --file and --url
 
 
@@ -223,13 +208,17 @@ class Invocation:
         """Print a line of the result now. With --json it goes to stderr, and is not part of the document."""
         self.show(CommandResult(None, (), notes=[output.Line(text, stderr=self.json)]))
 
+    @property
+    def can_ask(self) -> bool:
+        return not self.json and sys.stdin.isatty()
+
     def ask_consent(self, question: str, what: str) -> bool:
         """Ask `question` on the terminal, and return whether the answer is yes.
 
         Raises UsageError without a terminal or with --json, so that a script cannot hang or confirm by
         accident. `what` is the name of the command, for the error message.
         """
-        if self.json or not sys.stdin.isatty():
+        if not self.can_ask:
             problem = f"{what} cannot ask for confirmation without a terminal or with --json"
             raise UsageError(problem, remedy="add --yes")
         return click.confirm(escaped(question), err=True)
@@ -312,8 +301,8 @@ class LazyGroup(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, rejecting a repeated option that takes only one value."""
-        names = [word.partition("=")[0] for word in takewhile("--".__ne__, args)]
-        if not ctx.resilient_parsing and any(names.count(option) > 1 for option in _SELECTING_OPTIONS):
+        names = [word.partition("=")[0] for word in takewhile("--".__ne__, args) if word.startswith("-")]
+        if not ctx.resilient_parsing and len(set(names)) < len(names):
             self._refuse_repetition(ctx, args)
         return super().parse_args(ctx, args)
 
@@ -330,8 +319,8 @@ class LazyGroup(click.Group):
                     command = command.get_command(ctx, word) or command
                 continue
 
-            if option in seen and name in _SELECTING_OPTIONS and not option.multiple:
-                raise UsageError(f"{name} takes one value here", remedy="run the command once per value")
+            if option in seen and not (option.multiple or option.is_flag):
+                raise UsageError(f"{name} takes one value here", remedy="pass it only once")
             seen.add(option)
             if not (option.is_flag or equals):
                 next(words, None)  # skip the option's value

@@ -41,6 +41,7 @@ from outbox_pipeline.registration.deployments import (
     ConnectorDeployment,
     by_name,
     check,
+    plan_state,
     store_all,
     watch_tasks,
 )
@@ -177,6 +178,8 @@ def register(
     any problems and how to fix them, and the changed properties. With --dry-run, the command also shows the
     full configuration of a new connector.
 
+    A connector is not started if its file says that it is stopped or paused, in initial_state or spec.state.
+
     No extra option is needed to tune a connector, change its password, or add or remove tables.
 
     \b
@@ -199,14 +202,15 @@ def register(
     entries = connector_files.read_all(files, name, output.print_progress)
     if unusable := [output.failure(entry) for entry in entries if isinstance(entry, UsageError)]:
         return _combined(unusable, files)
-    configs = by_name([entry for entry in entries if isinstance(entry, ConnectorFile)])
+    wanted = by_name([entry for entry in entries if isinstance(entry, ConnectorFile)])
+    configs = {chosen: file.config for chosen, file in wanted.items()}
 
     permit = partial(check, configs=configs, replaces=replaces, accept_change=accept_change, force=force)
 
     with ExitStack() as stack:
         targets = [stack.enter_context(connect.open_target(chosen)) for chosen in configs or [name]]
         registration.await_worker(targets[0].client, targets[0].name, wait_seconds, output.print_progress)
-        deployments = [_prepare(target, configs.get(target.name), permit) for target in targets]
+        deployments = [_prepare(target, wanted.get(target.name), permit, force=force) for target in targets]
 
         if not dry_run and not any(deployment.error for deployment in deployments):
             store_all(deployments, connect.options(), backup_dir, output.print_progress, force=force)
@@ -226,25 +230,29 @@ def register(
 
 def _prepare(
     target: Target,
-    config: dict[str, str] | None,
+    file: ConnectorFile | None,
     check: Callable[[Target, Registration], None],
+    *,
+    force: bool,
 ) -> ConnectorDeployment:
     """Review one connector's configuration. Changes nothing.
 
-    If `config` is None, the pipeline's own connector is read from the definition, and any other connector is
+    If `file` is None, the pipeline's own connector is read from the definition, and any other connector is
     read from Kafka Connect. An error from `check` is stored in the result instead of being raised, so that
     the other connectors are still reviewed. Raises Refused if the database is a copy. The review includes
     Kafka Connect's validation, and checks the connector's database if a login succeeds.
     """
-    config = config or connector_update.read_wanted_config(target, output.print_warning)
+    config = file.config if file else connector_update.read_wanted_config(target, output.print_warning)
     target.refuse_copy(output.print_warning)
-    plan = connector_review.review(target, config)
+    deployment = ConnectorDeployment(target, connector_review.review(target, config))
 
     try:
-        check(target, plan)
+        check(target, deployment.plan)
+        if file is not None:
+            plan_state(deployment, file, force=force)
     except OutboxError as error:
-        return ConnectorDeployment(target, plan, error)
-    return ConnectorDeployment(target, plan)
+        deployment.error = error
+    return deployment
 
 
 def _ask_status(connect: ConnectTarget, target: Target) -> StatusAnswer:
@@ -283,6 +291,8 @@ def _outcome(deployment: ConnectorDeployment, dry_run: bool, wait_seconds: float
         if status.failed:
             outcome = ExitCode.FAILED
             line += f"; FAILED: {registration.explain(status)}"
+        elif status.state == deployment.state != "RUNNING":
+            line += f"; {status.state}, as its file says"
         elif deployment.diagnosis is not None and not registration.is_working(status):
             outcome = ExitCode.WARNING
             line += "; its task has not started"
@@ -312,6 +322,10 @@ def _outcome(deployment: ConnectorDeployment, dry_run: bool, wait_seconds: float
 
 def _action_taken(deployment: ConnectorDeployment, dry_run: bool) -> str:
     plan = deployment.plan
+    is_halted = deployment.changes_state or (plan.action == "create" and deployment.state != "RUNNING")
+    state = f"; it would be {deployment.state}, as its file says" if dry_run and is_halted else ""
+    if deployment.changes_state and not plan.changes:
+        return f"no property to change{state}"
     if plan.action == "none":
         return "nothing to change"
 
@@ -319,7 +333,7 @@ def _action_taken(deployment: ConnectorDeployment, dry_run: bool) -> str:
     if deployment.is_applied:
         return done
     if dry_run:
-        return f"would be {done}"
+        return f"would be {done}{state}"
     return f"not {done}" if deployment.finding else f"not {done}, because another connector had an error"
 
 

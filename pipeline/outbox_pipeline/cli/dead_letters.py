@@ -12,7 +12,7 @@ from typing import Any
 import click
 import psycopg
 
-from outbox_connectors.errors import AccessDenied, Failed, UsageError
+from outbox_connectors.errors import AccessDenied, Failed, Refused, UsageError
 from outbox_connectors.shared.text.formatting import count
 from outbox_consumers.failures import administration, dead_letter, parked
 from outbox_consumers.inbox import schema
@@ -29,6 +29,7 @@ _OPTIONS = (
     click.option("--consumer", metavar="NAME", help="Only events of this consumer."),
     click.option("--type", "event_type", metavar="TYPE", help="Only events of this type."),
     click.option("--key", metavar="TEXT", help="Only events with this key."),
+    click.option("--topic", metavar="NAME", help="Only events from this topic. Use '' for jobs without one."),
     click.option("--id", "event_id", type=click.UUID, help="Only the event with this id."),
     click.option("--error", metavar="TEXT", help="Select only events whose error contains this text."),
     click.option(
@@ -66,6 +67,15 @@ class _Selection:
             return administration.find(self.conn, wanted, self.table, (dead_letter.PARKED,))
         return administration.find(self.conn, wanted, self.table)
 
+    def find_to_change(self) -> Entries:
+        """Return the selected events. Raises Refused if --key matches events from several topics."""
+        found = self.find()
+        if self.wanted.key is not None:
+            unlimited = replace(self, wanted=replace(self.wanted, limit=None))
+            matching = found if self.wanted.limit is None else unlimited.find()
+            _require_one_aggregate({entry["topic"] for entry in matching}, "topics", "--topic")
+        return found
+
     def read_list(self) -> CommandResult:
         found, more = options.read_page(self.find, self.wanted.limit)
         rows = [
@@ -90,6 +100,15 @@ class _Selection:
         return CommandResult({done: [str(x["event_id"]) for x in found], "applied": not dry_run}, [line])
 
 
+def _require_one_aggregate(places: set[str], noun: str, option: str) -> None:
+    if len(places) > 1:
+        raise Refused(
+            f"this key occurs in {len(places)} {noun}, and so belongs to different aggregates: "
+            f"{', '.join(map(repr, sorted(places)))}",
+            remedy=f"nothing was changed. Choose one of them with {option}",
+        )
+
+
 def _selecting(command: Callable[..., CommandResult]) -> Callable[..., CommandResult]:
     """Add the options that select events, and pass the command a _Selection instead of their values."""
 
@@ -106,6 +125,7 @@ def _selecting(command: Callable[..., CommandResult]) -> Callable[..., CommandRe
             given.pop("error"),
             given.pop("limit"),
             dead_letter.ListCursor(*options.cursor_numbers(given.pop("after", None) or "0-0-0", 3)),
+            topic=given.pop("topic"),
         )
         if target.app is not None and wanted.consumer is None:
             wanted = replace(wanted, consumer=target.app.name, jobs_name=target.app._database.consumer)
@@ -173,7 +193,7 @@ def retry(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
     if selection.parked:
         return _retry_parked(selection, rate, dry_run)
     with selection.conn.transaction():
-        found = selection.find()
+        found = selection.find_to_change()
         if not dry_run and found:
             administration.retry(selection.conn, found, selection.table, rate)
     return selection.changed(found, "retried", dry_run)
@@ -183,7 +203,7 @@ def _retry_parked(selection: _Selection, rate: float, dry_run: bool) -> CommandR
     if rate:
         raise UsageError("--rate and --parked cannot be used together", remedy="limit the events with --max")
     with selection.conn.transaction():
-        events = selection.find()
+        events = selection.find_to_change()
         if not dry_run:
             parked.retry(selection.conn, events, selection.table)
     return selection.changed(events, "retried", dry_run)
@@ -199,8 +219,10 @@ def discard(invocation: Invocation, selection: _Selection, yes: bool, dry_run: b
 
     The event ids stay in the inbox, so the discarded events are skipped if they arrive again. Any events that
     were blocked by a discarded parked event are then handled.
+
+    If --key matches events from several topics, the command exits with code 7. Add --topic to choose one.
     """
-    events = selection.find()
+    events = selection.find_to_change()
     if events and not dry_run:
         question = f"Delete {count(len(events), selection.noun)} permanently? No handler will run."
         invocation.confirm(question, "dead-letters discard", yes=yes)
@@ -280,6 +302,7 @@ def _short(text: str) -> str:
 
 _id = click.option("--id", "event_id", metavar="ID", help="Only this event.")
 _key = click.option("--key", metavar="TEXT", help="Only events of this aggregate id.")
+_aggregate_type = click.option("--aggregate-type", metavar="TYPE", help="Only events of this aggregate type.")
 _all = click.option("--all", "every", is_flag=True, help="All dead letters.")
 _dry_run = dry_run_option("Show the dead letters and change nothing.")
 
@@ -334,6 +357,7 @@ def _row(letter: dict[str, Any]) -> list[str]:
 @outbox.command("retry")
 @_id
 @_key
+@_aggregate_type
 @_all
 @_dry_run
 @pass_invocation
@@ -348,6 +372,7 @@ def retry_rows(invocation: Invocation, /, **given: Any) -> CommandResult:
 @outbox.command("discard")
 @_id
 @_key
+@_aggregate_type
 @_all
 @_dry_run
 @yes_option
@@ -363,6 +388,7 @@ def _change(
     *,
     event_id: str | None,
     key: str | None,
+    aggregate_type: str | None,
     every: bool,
     dry_run: bool,
     yes: bool,
@@ -371,6 +397,11 @@ def _change(
         raise UsageError("no dead letters are selected", remedy="pass --id, --key or --all")
     with invocation.open_pipeline() as pipeline:
         found = unpublishable.find(pipeline.conn, pipeline.definition, event_id=event_id, aggregate_id=key)
+        found = [letter for letter in found if aggregate_type in (None, letter["aggregate_type"] or "")]
+        if key is not None:
+            types = {letter["aggregate_type"] or "" for letter in found}
+            _require_one_aggregate(types, "aggregate types", "--aggregate-type")
+
         ids = [letter["id"] for letter in found]
         if not dry_run:
             question = f"Delete {len(ids):,} dead letter{'' if len(ids) == 1 else 's'} permanently?"

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 
 import click
 
-from outbox_connectors.errors import UsageError, nearest
+from outbox_connectors.errors import Refused, UsageError, nearest
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_consumers import Consumer
 from outbox_consumers.application import rewind
-from outbox_consumers.application.rewind import RewindPlan
-from outbox_consumers.application.topics import group_of, open_topics, receiver_of
+from outbox_consumers.application.rewind import RewindPlan, RewindRequest
+from outbox_consumers.application.topics import group_of, open_topics, receiver_of, type_text
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.options import dry_run_option, moment, yes_option
 from outbox_pipeline.cli.output import CommandResult, Lines
@@ -25,16 +25,29 @@ from outbox_pipeline.cli.output import CommandResult, Lines
     "--to", required=True, metavar="TIME", help="Read events again, starting at this time (ISO 8601)."
 )
 @click.option(
-    "--forget",
-    "event_type",
+    "--type",
+    "types",
     metavar="TYPE",
-    help="Apply events of this type again. Events from the rewind time onwards are removed from the inbox.",
+    multiple=True,
+    help="Deliver old events of only this type, and of those in --forget. Repeatable.",
+)
+@click.option(
+    "--forget",
+    metavar="TYPE",
+    multiple=True,
+    help="Apply events of this type again, by removing them from the inbox. Repeatable.",
 )
 @yes_option
 @dry_run_option()
 @pass_invocation
 def rewind_(
-    invocation: Invocation, reference: str, to: str, event_type: str | None, yes: bool, dry_run: bool
+    invocation: Invocation,
+    reference: str,
+    to: str,
+    types: tuple[str, ...],
+    forget: tuple[str, ...],
+    yes: bool,
+    dry_run: bool,
 ) -> CommandResult:
     """Rewind the consumer group of MODULE:APP to an earlier time. Stop the consumer first.
 
@@ -42,8 +55,12 @@ def rewind_(
     inbox skips the events that were already applied. The consumer handles only the events that it skipped
     earlier, for example because their type was ignored.
 
-    The command asks for confirmation before --forget removes events from the inbox. It also asks if the
-    inbox no longer has ids as old as the rewind time.
+    \b
+    The command asks for confirmation if:
+      - --forget removes events from the inbox
+      - the inbox no longer has ids as old as the rewind time
+      - several handlers would get old events, some from before their start, and --type is not given
+      - a handler would skip the events that an earlier handler of its type has applied
     """
     since = moment(to, "--to")
     if since is None or since > datetime.now(UTC):
@@ -52,24 +69,21 @@ def rewind_(
     consumer = receiver_of(app)
     if consumer is None:
         raise UsageError(f"{app!r} has no topics", remedy="specify an application that reads from Kafka")
-    forgotten_type = None if event_type is None else _handled_type(consumer, event_type)
+    request = RewindRequest(since, _handled_types(consumer, forget), _handled_types(consumer, types))
     with (
         consumer_database.open_inbox_session(app.dsn.value, "rewind", app.table) as conn,
         open_topics(consumer) as topics,
     ):
-        plan = rewind.plan_rewind(consumer, topics, conn, since, forgotten_type)
+        plan = rewind.plan_rewind(consumer, topics, conn, request)
         with conn.transaction(force_rollback=True):
             forgotten = rewind.forget(consumer, conn, plan)
         warnings = list(_warnings(consumer, plan))
-        invocation.show(CommandResult(None, _plan_lines(plan, event_type, forgotten)))
+        invocation.show(CommandResult(None, _plan_lines(plan, forgotten)))
         for text in warnings:
             output.print_warning(text)
         if not dry_run:
-            if event_type is not None:
-                question = f"Let {app.name} apply {forgotten:,} {event_type} events again?"
-                invocation.confirm(question, "rewind --forget", yes=yes)
-            elif plan.too_old:
-                invocation.confirm("Rewind beyond the inbox's retention period?", "this rewind", yes=yes)
+            if not yes:
+                _confirm(invocation, plan, forgotten)
             forgotten = rewind.rewind(consumer, topics, conn, plan)
     document = {
         "consumer": app.name,
@@ -90,30 +104,66 @@ def rewind_(
     return CommandResult(document, [result])
 
 
-def _handled_type(consumer: Consumer, event_type: str) -> bytes:
-    raw_type = event_type.encode()
-    if raw_type not in consumer._routes.by_type:
-        handled = [name.decode() for name in consumer._routes.by_type if isinstance(name, bytes)]
-        raise UsageError(
-            f"{consumer.name} has no handler for {event_type}", remedy=nearest(event_type, handled)
+def _handled_types(consumer: Consumer, names: Sequence[str]) -> frozenset[bytes]:
+    for name in names:
+        if name.encode() not in consumer._routes.by_type:
+            handled = [known.decode() for known in consumer._routes.by_type if isinstance(known, bytes)]
+            raise UsageError(f"{consumer.name} has no handler for {name}", remedy=nearest(name, handled))
+    return frozenset(name.encode() for name in names)
+
+
+def _listed(types: Iterable[bytes]) -> str:
+    return ", ".join(sorted(map(type_text, types)))
+
+
+def _confirm(invocation: Invocation, plan: RewindPlan, forgotten: int) -> None:
+    """Ask about everything that the rewind does beyond delivering missing events."""
+    request = plan.request
+    if left := plan.left_by_earlier_handler:
+        _require_choice(
+            invocation,
+            f"{left.total():,} {_listed(left)} events would be skipped, although an earlier handler may have "
+            "applied them and not this one",
+            ["to give them to this handler, add --forget for each of these types", "to skip them, add --yes"],
         )
-    return raw_type
+    if plan.from_before_start and plan.receivers > 1 and not request.only:
+        _require_choice(
+            invocation,
+            f"{plan.receivers} handlers would get old events, and those of "
+            f"{some_of(sorted(plan.from_before_start))} would get events from before their start",
+            ["to rewind only some handlers, add --type for each", "to rewind all of them, add --yes"],
+        )
+
+    if request.forgotten:
+        question = f"Apply {forgotten:,} {_listed(request.forgotten)} events again?"
+        invocation.confirm(question, "rewind --forget", yes=False)
+    elif plan.too_old:
+        invocation.confirm("Rewind beyond the inbox's retention period?", "this rewind", yes=False)
 
 
-def _plan_lines(plan: RewindPlan, event_type: str | None, forgotten: int) -> Lines:
+def _require_choice(invocation: Invocation, problem: str, choices: Sequence[str]) -> None:
+    if not (invocation.can_ask and invocation.ask_consent(f"{problem}. Rewind anyway?", "rewind")):
+        raise Refused(f"{problem}; nothing was changed", choices=choices)
+
+
+def _plan_lines(plan: RewindPlan, forgotten: int) -> Lines:
     rows = [[f"{move.topic}/{move.partition}", str(move.current), str(move.target)] for move in plan.moves]
     yield from output.table(rows, ["PARTITION", "OFFSET", "NEW OFFSET"])
     yield ""
-    yield f"events since {plan.moment:%Y-%m-%d %H:%M:%S} UTC:"
+    yield f"events since {plan.request.moment:%Y-%m-%d %H:%M:%S} UTC:"
     for new_type, count in plan.new.most_common():
         yield f"  {count:,} {new_type or 'without a type'} to handle for the first time"
-    if event_type is not None:
-        yield f"  {forgotten:,} {event_type} to forget and apply again, discarded dead letters included"
+
+    types = _listed(plan.request.forgotten)
+    if types:
+        yield f"  {forgotten:,} {types} to forget and apply again, discarded dead letters included"
     if plan.to_read_again:
         yield f"  {len(plan.to_read_again):,} parked, to be read again after older events with the same key"
     yield f"  {plan.known - forgotten - len(plan.to_read_again):,} to skip, because they are in the inbox"
     if waiting := plan.waiting + len(plan.to_forget) - forgotten:
-        yield f"  of these, {waiting:,} {event_type} are dead letters, parked or queued"
+        yield f"  of these, {waiting:,} {types} are dead letters, parked or queued"
+    for event_type, count in plan.left_by_earlier_handler.most_common():
+        yield f"  of these, {count:,} {type_text(event_type)} may have been applied by an earlier handler"
 
 
 def _warnings(consumer: Consumer, plan: RewindPlan) -> Iterator[str]:
@@ -129,9 +179,9 @@ def _warnings(consumer: Consumer, plan: RewindPlan) -> Iterator[str]:
         if consumer._routes.trusts_stale:
             fate = "they will be handled, perhaps for the second time"
         elif consumer._routes.stale is None:
-            fate = "events with UUIDv7 ids will be skipped. The rest will be handled, possibly a second time"
+            fate = "they will be skipped, unless they have neither a UUIDv7 nor occurred_at"
         else:
-            fate = "events with UUIDv7 ids will become dead letters. The rest will be handled, possibly twice"
+            fate = "they will become dead letters, unless they have neither a UUIDv7 nor occurred_at"
         yield f"the inbox cannot tell whether {plan.too_old:,} events were applied: {fate}"
     if plan.too_old_to_forget:
         yield (

@@ -203,6 +203,7 @@ class ConnectClient:
         if initial_state == "RUNNING":
             self._post(name, config)
         elif self.is_older_than(versions.CREATES_STOPPED):
+            self._require(versions.STOPS_CONNECTORS, "create a stopped connector", "create it running")
             self._post(name, {**config, **_TASK_CANNOT_START})
             self.stop(name)
             self.put_config(name, config)

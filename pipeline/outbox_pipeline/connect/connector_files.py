@@ -8,6 +8,7 @@ import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ _SUFFIXES: Final = (".json", ".properties", ".yaml", ".yml")
 _MAX_CHARACTERS: Final = 1_000_000
 # Matches ${NAME}, ${NAME:-default}, and a value that is only $SOME_NAME. The worker resolves ${provider:key}.
 _VARIABLE: Final = re.compile(r"\$\{([A-Za-z_]\w*+)(?:\}|:[-?])|^\$([A-Z][A-Z0-9]*+_[A-Z0-9_]++)$")
+_COMMENT_OR_TRAILING_COMMA: Final = re.compile(r"//|/\*|#|,?\s*[}\]]")
 # Other properties may have placeholders of their own, such as ${routedByValue} and ${topic}.
 _WITHOUT_PLACEHOLDERS: Final = (
     "name",
@@ -32,6 +34,15 @@ _WITHOUT_PLACEHOLDERS: Final = (
     "topic.prefix",
     "table.include.",
 )
+_STATES: Final = ("RUNNING", "STOPPED", "PAUSED")
+_STATE_KEYS: Final = ("initial_state", "spec.state", "spec.pause")
+_USED_KEYS: Final = (
+    "name",
+    "config",
+    *_STATE_KEYS,
+    "tasks",
+    "type",
+)  # Connect adds the last two to its answers
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +52,9 @@ class ConnectorFile:
     source: str
     name: str
     config: dict[str, str] = field(repr=False)
+    state: str = "RUNNING"  # in which it is created; or STOPPED or PAUSED
+    keeps_state: bool = False  # whether an existing connector is stopped or paused too, as Strimzi does
+    ignored_keys: tuple[str, ...] = ()
 
 
 class _NoConnector(UsageError):
@@ -61,6 +75,11 @@ def read_all(paths: Sequence[Path], name: str | None, warn: OnProgress) -> list[
 
     if name and len(entries) > 1:
         raise UsageError(f"NAME needs a single connector, but {len(entries)} were found", remedy="omit NAME")
+
+    for entry in entries:
+        if isinstance(entry, ConnectorFile) and entry.ignored_keys:
+            keys = ", ".join(entry.ignored_keys)
+            warn(f"{entry.source}: ignored {keys}. Only the keys in config are properties of the connector")
     return entries
 
 
@@ -199,17 +218,39 @@ def _parse(text: str, path: Path) -> list[dict[str, Any]]:
 def _parse_json(text: str, path: Path) -> dict[str, Any]:
     source = _source(path)
     try:
-        document = json.loads(text)
+        document = json.loads(text, object_pairs_hook=partial(_without_repeated_property, source))
     except json.JSONDecodeError as error:
         if text[error.pos :].startswith("$"):  # a variable in the place of a number
             _refuse_variables(path, [("", text)])
-        raise UsageError(f"is not JSON: {error.msg}", where=f"{source}:{error.lineno}") from error
+        is_common = _COMMENT_OR_TRAILING_COMMA.match(text, error.pos)
+        remedy = "JSON allows no comments, and no comma before a closing bracket" if is_common else ""
+        raise UsageError(
+            f"is not JSON: {error.msg}", where=f"{source}:{error.lineno}", remedy=remedy
+        ) from error
     except (ValueError, RecursionError) as error:
         raise UsageError("is nested too deeply, or has a number that is too long", where=source) from error
 
     if not isinstance(document, dict):
         raise UsageError("is not a JSON object", where=source)
     return strimzi.connector_of(document) if document.get("kind") == strimzi.KIND else document
+
+
+def _without_repeated_property(source: str, pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+    members: dict[str, Any] = {}
+    for key, value in pairs:
+        if "." in key and members.get(key, value) != value:  # other repeated keys often serve as comments
+            raise UsageError(f"{key} has two different values", where=source, remedy="remove one of them")
+        members[key] = value
+    return members
+
+
+def _state_of(document: Mapping[str, Any], source: str) -> str:
+    for key in ("initial_state", "spec.state"):
+        if (state := document.get(key)) is not None:
+            if not isinstance(state, str) or state.upper() not in _STATES:
+                raise UsageError(f"{key} is not running, stopped or paused", where=source)
+            return state.upper()
+    return "PAUSED" if document.get("spec.pause") in (True, "true", "True", "yes") else "RUNNING"
 
 
 def _connector(document: Mapping[str, Any], source: str, name: str | None) -> ConnectorFile:
@@ -230,6 +271,10 @@ def _connector(document: Mapping[str, Any], source: str, name: str | None) -> Co
     for key, value in properties.items():
         if isinstance(value, dict | list):
             raise UsageError(f"{key} is not a string, number or boolean", where=source)
-        if key != "name" and value is not None:
+        if key != "name" and value is not None and (properties is nested or key not in _STATE_KEYS):
             config[str(key)] = str(value).lower() if isinstance(value, bool) else str(value)
-    return ConnectorFile(source, chosen.strip(), config)
+
+    state = _state_of(document, source)
+    keeps_state = state != "RUNNING" and "initial_state" not in document
+    ignored = tuple(key for key in document if properties is nested and key not in _USED_KEYS)
+    return ConnectorFile(source, chosen.strip(), config, state, keeps_state, ignored)

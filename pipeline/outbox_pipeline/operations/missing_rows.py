@@ -13,7 +13,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_connectors.shared.text.formatting import count
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import delivery, prune, replay, switch
+from outbox_pipeline.operations import delivery, older_rows, prune, replay, switch
 from outbox_pipeline.operations.audit import MAX_LISTED
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.reconciliation import (
@@ -78,17 +78,43 @@ def find(
         resume_at=resume_at,
         on_progress=pipeline.on_progress,
     ) as comparison:
-        rows = find_publishable(pipeline, comparison, include_unknown=include_unknown)
+        has_start = since is not None or after is not None
+        rows = find_publishable(pipeline, comparison, include_unknown=include_unknown, has_start=has_start)
     return [row for row in rows if until is None or (row.position or 0) <= until]
 
 
-def find_publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
+def find_publishable(
+    pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool, has_start: bool
+) -> list[OutboxRow]:
     """Given a comparison, return the rows that a recovery should publish, in order.
 
     These are the missing rows, plus any unknown rows that the stored checkpoint lists as missing.
     `include_unknown` adds the other unknown rows. In either case, an unknown row is left out if it could
     overwrite a later row with the same key in a compacted topic. May query PostgreSQL and Kafka.
+
+    Rows that may be older than an adopted connector are left out with a warning, unless `include_unknown` is
+    set, or the user has said where to start (`has_start`).
     """
+    rows = _find_missing_or_unknown(pipeline, comparison, include_unknown=include_unknown)
+    if include_unknown or has_start or comparison.checkpoint.relayed:
+        return rows
+
+    older = list(
+        chain.from_iterable(comparison.session().read_batches(older_rows.find(pipeline, comparison)))
+    )
+    if older:
+        pipeline.on_progress(
+            f"warning: {count(len(older), 'row')} up to position {older[-1].position} may be older than the "
+            "connector, and will not be published. If consumers have received them in another way, run "
+            "outboxctl write-off. Otherwise, run outboxctl recover --include-unknown"
+        )
+    held_back = set(older)
+    return [row for row in rows if row not in held_back]
+
+
+def _find_missing_or_unknown(
+    pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool
+) -> list[OutboxRow]:
     missing = list(chain.from_iterable(comparison.rows(Outcome.MISSING)))
     if not comparison.status.unknown:
         return missing

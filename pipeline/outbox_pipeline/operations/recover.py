@@ -641,7 +641,10 @@ def preview(
             resume_at=resume_at,
             on_progress=pipeline.on_progress,
         ) as comparison:
-            rows = missing_rows.find_publishable(pipeline, comparison, include_unknown=include_unknown)
+            has_start = since is not None or after is not None
+            rows = missing_rows.find_publishable(
+                pipeline, comparison, include_unknown=include_unknown, has_start=has_start
+            )
         ids += (row.id for row in rows)
     return ids
 

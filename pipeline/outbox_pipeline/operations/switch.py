@@ -37,13 +37,13 @@ from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import cutover, delivery
+from outbox_pipeline.operations import cutover, delivery, older_rows
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import indexes, preflight, tables
 from outbox_pipeline.provision.debezium_connector import refuse_old_versions
 from outbox_pipeline.provision.pipeline import apply_steps, final_steps, table_steps
 from outbox_pipeline.reconciliation import (
-    Comparison,
+    OutboxRow,
     Outcome,
     Reconciler,
     ResumePoint,
@@ -102,6 +102,8 @@ def move_to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> 
     with pipeline.hold_lock():
         shard_layout.refuse_other(conn, definition)  # a reshard may have held the lock
         moved = 0 if delivered_until is None else _archive_until(pipeline, delivered_until)
+        if delivered_until is None:
+            _refuse_older_rows(pipeline)
         swept, read_until = _archive_while_connector_runs(pipeline)
         moved += swept
         on_progress(f"{moved:,} delivered, superseded or written-off rows moved to the history table")
@@ -343,7 +345,7 @@ def _archive_published(pipeline: Pipeline, read_until: _Offsets | None, *, refus
         on_progress=pipeline.on_progress,
     ) as found:
         if refuses and not is_relayed(pipeline):
-            _refuse_unknown(pipeline, shape, found)
+            _refuse_possibly_delivered(pipeline, found.rows(Outcome.UNKNOWN))
         batches = ([row.id for row in rows] for rows in found.rows(*delivery.DELETABLE))
         return sum(_archive(pipeline, shape, ids) for ids in batches)
 
@@ -355,9 +357,22 @@ def _read_positions(conn: Connection, shape: OutboxShape) -> PositionSet:
         return PositionSet.union(PositionSet.of(positions) for (positions,) in chunks)
 
 
-def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -> None:
-    rows = find_in_outbox(pipeline.conn, pipeline.definition, found.rows(Outcome.UNKNOWN))
+@snapshots.repeated_after_rewrite
+def _refuse_older_rows(pipeline: Pipeline) -> None:
+    """Raise Refused if the relay would publish rows that may be older than an adopted connector."""
+    conn, definition = pipeline.conn, pipeline.definition
+    if definition.ownership.our_connector or is_relayed(pipeline):
+        return
+
+    with compare(definition, final=True, lock_holder=conn.info.backend_pid) as found:
+        older = found.session().read_batches(older_rows.find(pipeline, found))
+        _refuse_possibly_delivered(pipeline, older)
+
+
+def _refuse_possibly_delivered(pipeline: Pipeline, batches: Iterator[list[OutboxRow]]) -> None:
+    rows = find_in_outbox(pipeline.conn, pipeline.definition, batches)
     if positions := [row.position for row in rows]:
+        shape = outbox_shape.read(pipeline.conn, pipeline.definition.outbox)
         raise Refused(
             f"{len(positions):,} rows (column {shape.columns['position']}: {positions[0]} to "
             f"{positions[-1]}) are in no topic, but may have been delivered; see outboxctl audit for details",

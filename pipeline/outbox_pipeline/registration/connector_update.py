@@ -24,6 +24,7 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_pipeline.connect import control, offsets, registration, source_server
 from outbox_pipeline.connect.control import Target
+from outbox_pipeline.connect.new_topics import with_replicas
 from outbox_pipeline.connect.registration import Registration
 from outbox_pipeline.servers import OnProgress, postgres
 from outbox_pipeline.servers.postgres import shard_layout
@@ -53,6 +54,7 @@ def read_wanted_config(target: Target, warn: OnProgress) -> dict[str, str]:
 
     for finding in profile.protected_overrides(definition, debezium=version, postgres_major=major):
         warn(f"{finding.cause}; {finding.next_step}")
+    definition = with_replicas(definition, target.client.config(target.name))
     rendered = profile.render(definition, debezium=version, postgres_major=major)
     return target.client.to_store(target.name, rendered)
 
@@ -182,30 +184,29 @@ def save_previous(target: Target, plan: Registration, folder: Path | None, optio
     return f"the previous configuration was saved. To restore it, run: {undo}"
 
 
-def create(target: Target, plan: Registration, options: Sequence[str]) -> Finding | None:
-    """Create the connector, and return a finding if it inherits a deleted connector's stored offset.
+def create(target: Target, plan: Registration, options: Sequence[str], state: str) -> Finding | None:
+    """Create the connector in a state, and return a finding if it inherits a deleted connector's offset.
 
     Connect shows offsets only for existing connectors, so the connector is created STOPPED. It stays stopped
-    if the finding is critical. The connector is started immediately if the offset is irrelevant or cannot be
-    checked. A note is returned if the offset could not be checked.
+    if the finding is critical. A note is returned if the offset could not be checked.
     """
-    client, view = target.client, View(plan.config)
-    if not view.reads_postgres or view.get("snapshot.mode") == "always":
-        client.put_config(plan.name, plan.config)
-        return None
+    client, view, version = target.client, View(plan.config), target.client.connect_version()
+    needs_check = view.reads_postgres and view.get("snapshot.mode") != "always"
+    can_check = version is not None and version >= CHANGES_OFFSETS and "topic.prefix" not in view.references
 
-    version = client.connect_version()
-    if version is None or version < CHANGES_OFFSETS or "topic.prefix" in view.references:
-        client.put_config(plan.name, plan.config)
+    finding = None
+    if needs_check and not can_check:
         cause = "could not check whether a deleted connector with the same name has left a stored offset"
-        return Finding("not_checked", Severity.OK, cause)
+        finding = Finding("not_checked", Severity.OK, cause)
+    if state == "RUNNING" and not (needs_check and can_check):
+        client.put_config(plan.name, plan.config)
+        return finding
 
     client.create(plan.name, plan.config, "STOPPED")
-    finding = None
-    if client.offsets(plan.name) is not None:
+    if needs_check and can_check and client.offsets(plan.name) is not None:
         finding = _judge_inherited_offset(target, plan, options)
-    if finding is None or finding.severity is not Severity.CRITICAL:
-        client.resume(plan.name)
+    if state != "STOPPED" and (finding is None or finding.severity is not Severity.CRITICAL):
+        (client.resume if state == "RUNNING" else client.pause)(plan.name)
     return finding
 
 

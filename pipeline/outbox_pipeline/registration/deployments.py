@@ -8,7 +8,7 @@ from pathlib import Path
 
 from outbox_connectors.errors import Failed, OutboxError, UsageError
 from outbox_connectors.findings import Finding
-from outbox_pipeline.connect import registration
+from outbox_pipeline.connect import control, registration
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.connect.connector_files import ConnectorFile
 from outbox_pipeline.connect.control import Target
@@ -24,6 +24,8 @@ class ConnectorDeployment:
     target: Target
     plan: Registration
     error: OutboxError | None = None
+    state: str = "RUNNING"  # that its file asks for
+    changes_state: bool = False  # whether an existing connector has to be stopped or paused
     is_applied: bool = False  # whether this run has carried out the plan's action
     finding: Finding | None = None  # about its start
     status: ConnectorStatus | None = None  # None unless `watch_tasks` has read it
@@ -35,15 +37,26 @@ class ConnectorDeployment:
         return [finding for finding in (self.diagnosis, self.finding) if finding is not None]
 
 
-def by_name(files: Sequence[ConnectorFile]) -> dict[str, dict[str, str]]:
-    """Map connector names to configurations. Raises UsageError if a connector has conflicting files."""
+def by_name(files: Sequence[ConnectorFile]) -> dict[str, ConnectorFile]:
+    """Map connector names to their files. Raises UsageError if a connector has conflicting files."""
     first_of: dict[str, ConnectorFile] = {}
     for file in files:
         first = first_of.setdefault(file.name, file)
-        if first.config != file.config:
+        if (first.config, first.state) != (file.config, file.state):
             problem = f"connector {file.name} has a different configuration in {first.source}"
             raise UsageError(problem, where=file.source, remedy="pass only one of these files")
-    return {name: file.config for name, file in first_of.items()}
+    return first_of
+
+
+def plan_state(deployment: ConnectorDeployment, file: ConnectorFile, *, force: bool) -> None:
+    """Note the state that a file asks for. Raises Refused if stopping the connector now could lose rows."""
+    deployment.state = file.state
+    if file.keeps_state and deployment.plan.action != "create":
+        before = deployment.target.status()
+        # To pause a stopped connector would start its task.
+        deployment.changes_state = before.state not in (file.state, "STOPPED")
+        if deployment.changes_state and file.state == "STOPPED":
+            control.check_end(deployment.target, before, "stop", force=force)
 
 
 def check(
@@ -87,17 +100,20 @@ def store_all(
     Before an update, the previous configuration is saved to a file. A failure to save it prevents the update
     only if `backup_dir` is given. After updating a failed connector, the function waits for its restart.
 
-    A new connector is left stopped if it inherits an offset that may cause it to skip changes. Stopped
-    connectors are not resumed.
+    A new connector is left stopped if its file says so, or if it inherits an offset that may cause it to
+    skip changes. Stopped connectors are not resumed.
     """
     for deployment in deployments:
         target, plan = deployment.target, deployment.plan
         try:
             if plan.action == "create":
-                deployment.finding = connector_update.create(target, plan, options)
+                deployment.finding = connector_update.create(target, plan, options, deployment.state)
                 deployment.is_applied = True
                 continue
-            if plan.action == "restart":
+
+            if deployment.changes_state:
+                (target.client.stop if deployment.state == "STOPPED" else target.client.pause)(plan.name)
+            if plan.action == "restart" and not deployment.changes_state:
                 deployment.finding = connector_update.restart_failed(target, plan, force=force)
                 deployment.is_applied = deployment.finding is None
                 continue
@@ -112,7 +128,8 @@ def store_all(
                 deployment.is_applied = True
 
             if before.stopped:
-                deployment.finding = connector_update.explain_stopped(target, plan, options)
+                if deployment.state == "RUNNING":
+                    deployment.finding = connector_update.explain_stopped(target, plan, options)
             elif before.failed and deployment.is_applied:
                 registration.await_restart(target.client, plan.name, registration.SETTLED_SECONDS)
         except OutboxError as error:

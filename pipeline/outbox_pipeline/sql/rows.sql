@@ -154,6 +154,10 @@ SELECT
     to_json(CAST(ARRAY[{texts}] AS text[])) AS headers
 FROM {table}
 
+-- name: read_first_uncompared
+-- Read the lowest position that is not among those of a comparison.
+SELECT {position} FROM {table} WHERE NOT {position}::bigint <@ %(compared)s::int8multirange ORDER BY {position} LIMIT 1
+
 -- name: sample_aggregate_types
 -- Read the aggregate types of a limited number of rows.
 SELECT DISTINCT kind FROM (SELECT {aggregate_type}::text AS kind FROM {table} LIMIT %(rows)s) AS sample

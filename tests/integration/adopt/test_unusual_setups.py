@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,7 @@ from outbox_consumers.records.mapped_event import read_event
 from outbox_pipeline.connect import connector_files
 from outbox_pipeline.servers.kafka.topic_reader import Arrival
 from support.kafka_admin import administrator
+from support.lost_slot import lose_slot
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.usefixtures("quick_apply")
@@ -289,3 +291,26 @@ def test_a_partitioned_outbox_with_cloudevents_can_be_consumed_and_adopted(exist
         for risk in report["unsafe"]
         if "WAL accumulates" in risk["cause"] or "WAL grows" in risk["cause"]
     ]
+
+
+@pytest.mark.slow
+def test_rows_from_before_an_adopted_connector_are_published_only_on_request(
+    existing: ExistingOutbox,
+) -> None:
+    old_rows = "INSERT INTO outboxevent VALUES (gen_random_uuid(), 'order', 'old', 'Placed');" * 2
+    setup = replace(DEBEZIUM_DEFAULT, create=f"{DEBEZIUM_DEFAULT.create}; {old_rows}")
+    existing.start(setup, {"snapshot.mode": "no_data"})
+    existing.adopt("--add-position")
+    existing.keep_rows()
+    existing.run("apply", "--no-wait")
+    existing.run("relay", "--init", "--stripes", "1")
+
+    existing.run("connectors", "stop", "--force")
+    existing.write(5)
+    lose_slot(existing.database, existing.name)
+
+    recovered = existing.run("--json", "recover", exits=ExitCode.CRITICAL)
+    assert recovered.document()["published"] == 5
+    assert "2 rows up to position 2 may be older than the connector" in recovered.err
+    assert "2 rows" in existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
+    assert existing.run("--json", "recover", "--include-unknown", exits=None).document()["published"] == 2

@@ -12,6 +12,7 @@ import pytest
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox, tables_connector
 from fixtures.provision import PROGRAM
 from fixtures.stack import Stack
+from outbox_connectors.connector import strimzi
 from outbox_connectors.errors import ExitCode, OutboxError
 from support.waiting import until
 
@@ -179,3 +180,26 @@ def test_register_updates_a_connector_that_never_worked_without_an_override_opti
     existing.run(*update)
     topic = f"{existing.name}b.public.orders"
     until(lambda: topic in (existing.client.tracked_topics(existing.name) or ()), "the row's record")
+
+
+@pytest.mark.parametrize("state", ["STOPPED", "PAUSED"])
+@pytest.mark.parametrize("form", ["json", "strimzi"])
+def test_register_does_not_start_a_connector_that_its_file_has_halted(
+    existing: ExistingOutbox, form: str, state: str
+) -> None:
+    name, config = existing.name, existing.config(tables_connector())
+    document = {"name": name, "config": config, "initial_state": state}
+    if form == "strimzi":
+        document = strimzi.resource(name, config, "connect")
+        document["spec"]["state"] = state.lower()
+    Path("c.json").write_text(json.dumps(document), "utf-8")
+
+    assert f"would be {state}" in existing.run(*REGISTER, "--file", "c.json", "--dry-run").out
+    for _ in range(2):
+        assert f"{state}, as its file says" in existing.run(*REGISTER, "--file", "c.json").out
+    assert existing.sql("SELECT FROM pg_replication_slots WHERE database = current_database()") == []
+
+    # Only Strimzi's state applies to a connector that exists.
+    existing.client.resume(name)
+    existing.run(*REGISTER, "--force", "--file", "c.json")
+    assert (existing.client.status(name).state == state) == (form == "strimzi")

@@ -169,3 +169,16 @@ def test_cli_dsn_and_table_options_override_the_settings_of_the_consumer_object(
     assert "mail_worker" in on_app(app, f"inbox init {elsewhere}")
     assert "dead letters of inbox in" in on_app(app, f"dead-letters list {elsewhere} --table inbox")
     assert "secret" not in on_app(app, "dead-letters list postgres://me:secret@host", 2)
+
+
+@pytest.mark.parametrize("verb", ["discard --yes", "discard --yes --max 1", "retry"])
+def test_a_key_from_several_topics_needs_a_topic(bench: Bench, letters: Letters, verb: str) -> None:
+    customer, order, alone = (add_letter(bench, key=key) for key in ("42", "42", "43"))
+    bench.query("UPDATE inbox_dead_letter SET topic = 'customer' WHERE event_id = %s RETURNING 1", customer)
+
+    assert "with --topic" in letters(*verb.split(), "--key", "42", code=7)
+    assert letters.ids() == [customer, order, alone]
+
+    letters(*verb.split(), "--key", "42", "--topic", "customer")
+    letters(*verb.split(), "--key", "43")
+    assert letters.ids() == [order]

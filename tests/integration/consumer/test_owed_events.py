@@ -13,6 +13,7 @@ from fixtures.stack import Database, Stack
 from outbox_consumers import Consumer, DurableInbox, Event, Policies
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.loop.position import MAX_DEBTS
+from outbox_consumers.processes.skipped_types import OTHER_TYPES
 from support.backups import Backups
 from support.kafka_admin import administrator
 from support.named_application import ApplicationCommands
@@ -200,6 +201,21 @@ def test_a_type_beyond_the_limit_of_debts_is_still_owed(bench: Bench) -> None:
 
     consume(bench, release(bench, "Placed Refunded"))
     assert bench.effects() == [MAX_DEBTS + number for number in (51, 50, 52)]
+
+
+@pytest.mark.parametrize("unknown", ["defer", "skip"])
+def test_the_types_beyond_the_limit_can_be_ignored_together(
+    bench: Bench, on_app: ApplicationCommands, unknown: Any
+) -> None:
+    types = " ".join(f"Other{number}" for number in range(MAX_DEBTS + 20))
+    send(bench, types)
+    consume(bench, release(bench, "Placed", policies=Policies(unknown=unknown)))
+    app = consume(bench, release(bench, "Placed", ignored=types))
+    assert OTHER_TYPES in on_app(app, "inbox status billing:app", 4)
+
+    app = release(bench, "Placed", ignored=types)
+    app.ignore(OTHER_TYPES)
+    on_app(consume(bench, app), "inbox status billing:app")
 
 
 def test_owed_events_follow_a_consumer_to_a_new_group_and_a_new_name(

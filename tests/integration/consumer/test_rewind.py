@@ -76,7 +76,7 @@ def test_rewind_commands_from_the_guide_reprocess_the_expected_events(
     assert (planned["new"], planned["duplicates"], planned["warnings"]) == ({"OrderShipped": 2}, 4, [])
     assert on_app.document(new(), dry_run)["partitions"] == planned["partitions"]
     assert "  2 OrderShipped to handle for the first time\n" in on_app(new(), plain)
-    consume(new(), 6)
+    consume(new(), 2)
     assert sorted(bench.effects()) == [0, 1, 2, 3, 11, 12]
 
     inbox = bench.query("TABLE inbox ORDER BY 1")
@@ -85,7 +85,8 @@ def test_rewind_commands_from_the_guide_reprocess_the_expected_events(
     assert bench.query("TABLE inbox ORDER BY 1") == inbox
     on_app(new(), plain)  # as after an interruption between the offsets and the inbox
     assert on_app.document(new(), forget)["forgotten"] == 3
-    consume(new(), 6)
+    with running(new()):
+        until(lambda: len(bench.effects()) >= 9)
     assert sorted(bench.effects()) == [0, 1, 1, 2, 2, 3, 3, 11, 12]
     assert bench.query("SELECT count(*) FROM inbox_dead_letter") == [(1,)]
     assert bench.query("SELECT action FROM inbox_journal") == [("forgotten",)]
@@ -164,7 +165,7 @@ def test_rewind_is_rejected_if_a_group_member_is_running_or_joins_after_planning
     bench.send_many(5)
     consume(app, 5)
     with bench.database.connect() as conn, open_topics(app) as topics:
-        plan = rewind.plan_rewind(app, topics, conn, ago(HOUR), b"Placed")
+        plan = rewind.plan_rewind(app, topics, conn, rewind.RewindRequest(ago(HOUR), frozenset({b"Placed"})))
         bench.send_many(1)
         with running(handling(bench, "Placed")) as member:
             until(lambda: member.counters.processed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import threading
 from collections.abc import Collection, Iterator
@@ -14,7 +15,7 @@ import psycopg
 import pytest
 
 from fixtures.consumer import QUICK, Bench, create_topic, new_program, running, write_effect
-from outbox_consumers import Consumer, DurableInbox, Event, Reject, durable
+from outbox_consumers import Consumer, DurableInbox, Event, RecordLayout, Reject, durable
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import schema
 from outbox_consumers.loop.stored_groups import history_of, read_groups, write_history
@@ -336,3 +337,23 @@ def test_splitting_a_job_queue_consumer_in_two_divides_its_jobs_by_event_type(
     assert sorted(bench.effects()) == [1, 3, 5]
     shop._new_worker("one", kill=False).run(lambda: shop.counters.done == 2)
     assert sorted(bench.effects()) == [0, 1, 2, 3, 5]
+
+
+def test_a_split_changes_nothing_while_the_decoder_fails(bench: Bench, on_app: ApplicationCommands) -> None:
+    def layout(decode: Any) -> RecordLayout:
+        return RecordLayout(id="header:id", type="value:type", decode=decode)
+
+    def registry_is_down(raw: bytes) -> None:
+        raise ConnectionError("the registry is down")
+
+    for number, event_type in enumerate(TYPES):
+        bench.send({"n": number, "type": event_type})
+    bench.flush()
+    consume(handling(bench, "shop", *TYPES, record=layout(json.loads)), 2)
+
+    assert "cannot decode" in on_app(
+        handling(bench, "pay", "Paid", record=layout(registry_is_down)), SPLIT, 1
+    )
+    assert bench.query("SELECT DISTINCT consumer FROM inbox_group") == [("shop",)]
+    on_app(handling(bench, "pay", "Paid", record=layout(json.loads)), SPLIT)
+    assert bench.query("SELECT event_id FROM inbox WHERE consumer = 'pay'") == [(bench.sent[1],)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -171,6 +172,20 @@ def test_discarding_a_dead_letter_unblocks_its_aggregate(new_relayed: NewRelayed
     assert relayed.run("dead-letters", "outbox", "discard", "--all", "--yes").code == 0
     until_empty(relayed)
     assert relayed.ledger().clean
+
+
+@pytest.mark.slow
+def test_a_key_of_two_aggregate_types_selects_nothing_until_one_is_named(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(kafka=SMALL)
+    order, customer = large("42"), replace(large("42"), aggregate_type="customer")
+    insert(relayed, order, customer)
+    until_empty(relayed, code=4)
+
+    discard = ("dead-letters", "outbox", "discard", "--key", "42", "--yes")
+    assert (relayed.run(*discard).code, len(dead_letters(relayed))) == (7, 2)
+    assert relayed.run(*discard, "--aggregate-type", "customer").code == 0
+    assert dead_letters(relayed).keys() == {str(order.id)}
+    assert (relayed.run(*discard).code, dead_letters(relayed)) == (0, {})
 
 
 @pytest.mark.slow

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from io import StringIO
 from pathlib import Path
 
+import click
 import pytest
 
 from outbox_connectors.errors import ExitCode
@@ -84,3 +86,55 @@ def test_cli_rejects_a_single_value_option_that_is_given_twice(
 ) -> None:
     assert cli.run(line.split(), Interruption()) == ExitCode.USAGE
     assert "takes one value here" in capsys.readouterr().err
+
+
+def test_no_option_of_any_command_loses_a_repeated_value(capsys: pytest.CaptureFixture[str]) -> None:
+    def lines(command: click.Command, words: list[str]) -> Iterator[list[str]]:
+        for option in command.params:
+            if isinstance(option, click.Option) and not (option.is_flag or option.multiple):
+                yield [*words, *[option.opts[0], *["1"] * option.nargs] * 2]
+        for name in command.list_commands(context) if isinstance(command, click.Group) else ():
+            yield from lines(command.get_command(context, name), [*words, name])
+
+    context = click.Context(cli.cli)
+    for line in lines(cli.cli, []):
+        assert cli.run(line, Interruption()) == ExitCode.USAGE
+        assert "takes one value here" in capsys.readouterr().err, line
+
+
+def test_keys_outside_the_configuration_are_named(tmp_path: Path) -> None:
+    file, warnings = tmp_path / "c.json", []
+    file.write_text(
+        json.dumps({"name": "c", "config": CONFIG, "tasks": [], "snapshot.mode": "never"}), "utf-8"
+    )
+    read_all([file], None, warnings.append)
+    assert warnings == [
+        f"{file}: ignored snapshot.mode. Only the keys in config are properties of the connector"
+    ]
+
+
+def test_a_kafka_connector_may_have_merge_keys_and_nulls(tmp_path: Path) -> None:
+    file = tmp_path / "c.yaml"
+    file.write_text(
+        "kind: KafkaConnector\nmetadata: {name: c}\nspec:\n  <<: {class: x, pause: true}\n"
+        "  config: {<<: [{a: 1, b: 1}, {b: 2, c: 2}], a: 0, d: ~, e: 'null'}\n",
+        "utf-8",
+    )
+    (connector,) = read_all([file], None, print)
+    assert connector.config == {"connector.class": "x", "a": "0", "b": "1", "c": "2", "e": "null"}
+    assert connector.state == "PAUSED"
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ('{"a.b": 1, "a.b": 2}', "two different values"),
+        ('{"a.b": 1,\n}', "no comma before"),
+        ('{"a.b": 1 // why\n}', "no comments"),
+        ('{"name": "c", "connector.class": "x", "initial_state": "off"}', "not running, stopped or paused"),
+    ],
+)
+def test_a_faulty_json_file_is_refused_with_its_cause(tmp_path: Path, text: str, cause: str) -> None:
+    (tmp_path / "c.json").write_text(text, "utf-8")
+    (error,) = read_all([tmp_path / "c.json"], None, print)
+    assert cause in str(error)

@@ -29,9 +29,12 @@ class Command(BaseCommand):
             metavar="MODULE:APP",
             help='The application to run. Optional if OUTBOX["CONSUMERS"] has only one entry.',
         )
-        parser.add_argument("--workers", type=int, default=1, help="Number of processes.")
+        parser.add_argument("--workers", type=int, action="append", help="Number of processes.")
         parser.add_argument(
-            "--listen", metavar="HOST:PORT", help="Serve /health and /metrics on this address."
+            "--listen",
+            metavar="HOST:PORT",
+            action="append",
+            help="Serve /health and /metrics on this address.",
         )
 
     def handle(self, *_: object, **options: Any) -> None:
@@ -46,14 +49,23 @@ class Command(BaseCommand):
 
     def _consume(self, options: dict[str, Any]) -> None:
         try:
-            if options["workers"] < 1:
+            workers, listen = _only_value(options, "workers", 1), _only_value(options, "listen", None)
+            if workers < 1:
                 raise UsageError("--workers must be at least 1")
-            address = listen_address(options["listen"]) if options["listen"] else None
+            address = listen_address(listen) if listen else None
             app = application.load(options["reference"] or _only_consumer())
             connections.close_all()  # workers are forked, and must not share a connection
-            app.run(options["workers"], address)
+            app.run(workers, address)
         except OutboxError as error:
             raise CommandError(shell.as_invoked(str(error)), returncode=error.exit_code) from error
+
+
+def _only_value(options: dict[str, Any], name: str, default: object) -> Any:
+    given = default if options[name] is None else options[name]
+    first, *others = given if isinstance(given, list) else [given]  # call_command() passes a plain value
+    if others:
+        raise UsageError(f"--{name} takes one value here", remedy="pass it only once")
+    return first
 
 
 def _only_consumer() -> str:
