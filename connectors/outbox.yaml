@@ -43,7 +43,7 @@ kafka:
   topic: outbox.event.{aggregate_type}
   defaults:
     partitions: 6
-    replication_factor: 1     # use 3 if there are at least three brokers
+    replication_factor: auto  # one replica on each broker, up to three
     config: {retention.ms: 1209600000}  # must exceed outbox.retention, or old rows cannot be pruned
   aggregates:                 # topics that apply creates; others are created by their first event
     order: {}

@@ -20,6 +20,8 @@ from outbox_connectors.shared.text.masking import Secret, is_secret
 from outbox_connectors.value_types import FLAG, SECRET, TEXT, key, none_if_absent, section
 
 MAX_SHARDS: Final = 64
+USUAL_REPLICAS: Final = 3
+MIN_IN_SYNC: Final = "min.insync.replicas"
 HEARTBEAT_SUFFIX: Final = "_heartbeat"
 
 
@@ -332,10 +334,19 @@ class TopicSpec:
     name: str = ""
     partitions: int = key(types.whole_number(1, 10_000), "6",
         "Number of partitions. More can be added later, but keys then move to other partitions.")
-    replication_factor: int = key(types.whole_number(1, 100), "1",
-        "Copies of each partition; use 3 if there are at least three brokers.")
+    replication_factor: int | None = key(types.REPLICAS, "auto",
+        "Copies of each partition in a new topic. With auto, there is one on each broker, up to three, and "
+        "min.insync.replicas lets writes continue while one broker is down.")
     config: Mapping[str, str] = key(types.PROPERTIES, "",
         "Topic properties as Kafka names them, such as retention.ms.")
+
+    def on_brokers(self, brokers: int) -> TopicSpec:
+        """Return the settings with which to create the topic on a cluster of this size."""
+        if self.replication_factor is not None:
+            return self
+        replicas = min(brokers, USUAL_REPLICAS)
+        in_sync = {MIN_IN_SYNC: str(replicas - 1)} if replicas > 1 else {}
+        return replace(self, replication_factor=replicas, config={**in_sync, **self.config})
 
 
 @dataclass(frozen=True, slots=True)

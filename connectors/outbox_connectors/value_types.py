@@ -331,11 +331,18 @@ FLAG: Final = ValueType(
 )
 PLACEMENTS: Final = ValueType(("array",), TEXTS.schema, _check_placement)
 _DURATION_WORDS: Final = (
-    r"(\s*(\d+(\.\d+)?\s*(ms|[sS]|[sS]ecs?|[sS]econds?|[mM]|[mM]ins?|[mM]inutes?|[hH]|[hH]ours?"
+    r"(\s*(\d+(\.\d+)?\s*(ms|[sS]|[sS]ecs?|[sS]econds?|m|[mM]ins?|[mM]inutes?|[hH]|[hH]ours?"
     r"|[dD]|[dD]ays?|[wW]|[wW]eeks?)\s*)+)"
 )
 DURATION: Final = _text(
     _DURATION_WORDS, remedy="use a duration such as 30s, 4h, 7 days or 1h 30m", parse=quantities.duration
+)
+_COUNTED_REPLICAS: Final = whole_number(1, 100)
+REPLICAS: Final = replace(
+    _COUNTED_REPLICAS,
+    schema={**_COUNTED_REPLICAS.schema, "pattern": _or_variable("auto|[0-9]+")},
+    remedy="use a whole number, or auto",
+    parse=lambda text: None if text == "auto" else _COUNTED_REPLICAS.parse(text),
 )
 SOME_TIME: Final = replace(DURATION, parse=_some_time)
 HEARTBEAT_INTERVAL: Final = ValueType(

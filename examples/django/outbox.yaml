@@ -14,7 +14,7 @@ kafka:
   client:
     bootstrap.servers: ${OUTBOX_KAFKA_BOOTSTRAP:-localhost:9092}
   topic: ticketshop.event.{aggregate_type}
-  defaults: {partitions: 6, replication_factor: 1}
+  defaults: {partitions: 6}
   aggregates:
     order: {}
 

@@ -28,6 +28,7 @@ from local_stack.cluster import BROKERS, WORKERS, node_id
 from local_stack.processes import descendants
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
+from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 from support.ledger_pipeline import LedgerPipeline, Publisher, create_database, define_pipeline
 from support.outages import Fault, await_commits, interrupt_service, survive
@@ -365,3 +366,32 @@ def test_doctor_reports_replication_settings_that_cannot_survive_one_broker_fail
     for created in admin.create_topics(single).values():
         created.result(PATIENCE_SECONDS)
     until(lambda: replica_findings(sound) == {"topic_one_replica", "connect_topic_one_replica"})
+
+
+def test_topics_with_default_settings_have_three_replicas_and_cause_no_drift(
+    cluster: Stack, tmp_path: Path
+) -> None:
+    """One topic is created by `apply`, one by the connector, and one existed before."""
+    admin, name = admin_of(cluster), "automatic"
+    aggregates = {"order": {}, "old": {}, "single": {"replication_factor": 1}}
+    pipeline = define_pipeline(create_database(cluster, name), tmp_path, kafka={"aggregates": aggregates})
+    topic_of = pipeline.site.definition.kafka.topic_of
+    admin.create_topics([NewTopic(topic_of("old"), 6, 1)])[topic_of("old")].result(PATIENCE_SECONDS)
+    succeed(pipeline, "apply")
+    succeed(pipeline, "send", "undeclared", "1", "Placed", "{}")
+    until(lambda: topic_of("undeclared") in admin.list_topics(timeout=PATIENCE_SECONDS).topics)
+
+    names = [topic_of(kind) for kind in ("order", "undeclared", "old", "single")]
+    states = topics.inspect(pipeline.site.definition.kafka, names).values()
+    assert [state.replication_factor for state in states] == [3, 3, 1, 1]
+    assert [state.config["min.insync.replicas"] for state in states][:2] == ["2", "2"]
+
+    succeed(pipeline, "plan")
+    cluster.kill(BROKERS[2])
+    try:
+        until(lambda: len(admin.list_topics(timeout=PATIENCE_SECONDS).brokers) == 2)
+        succeed(pipeline, "plan")
+    finally:
+        cluster.start(BROKERS[2])
+    until(lambda: all_in_sync(admin))
+    succeed(pipeline, "destroy", "--data", "--yes")

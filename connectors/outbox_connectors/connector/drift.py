@@ -65,6 +65,7 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
     If the configurations are very different, the connector is assumed not to have been created by
     `apply`, and the result is empty.
     """
+    definition = profile.on_brokers(definition, profile.brokers_assumed_by(definition, live))
     renderings = [
         profile.render(definition, debezium=version, postgres_major=postgres_major)
         for version in (PROVISIONING.debezium, _NEWEST)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from importlib import resources
 from typing import Final
 
 import yaml
 
+from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.harmless_values import shown, shown_name
 from outbox_connectors.connector.record_format import (
     DEFAULT_ROUTE,
@@ -22,7 +23,7 @@ from outbox_connectors.connector.record_format import (
     router_alias,
 )
 from outbox_connectors.connector.versions import FIXES_COMMIT_OFFSETS, OLDEST_POSTGRES, PROVISIONING, Version
-from outbox_connectors.definition import Definition, TableName, TopicSpec
+from outbox_connectors.definition import MIN_IN_SYNC, USUAL_REPLICAS, Definition, TableName, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
 
 # An adopted connector gets only these properties from the profile: its data source, and exactly-once.
@@ -95,13 +96,52 @@ def properties() -> tuple[Property, ...]:
 def render(definition: Definition, *, debezium: Version, postgres_major: int) -> dict[str, str]:
     """Build the complete Debezium connector configuration from the definition.
 
-    Properties that the definition sets under `connect.config` take precedence over generated ones.
+    Properties that the definition sets under `connect.config` take precedence over generated ones. An
+    automatic number of replicas is left to the brokers, unless the definition comes from `on_brokers`.
     """
     parts = _parts(definition, debezium, postgres_major)
     chosen = {prop.key: value for prop, value in parts.chosen} | dict(parts.of_format)
     # An empty value from the record format removes the property, which leaves it at its default.
     chosen = {key: value for key, value in chosen.items() if value}
     return chosen | dict(parts.topic_creation) | dict(definition.connect.config)
+
+
+def has_automatic_replicas(definition: Definition) -> bool:
+    """Return whether the number of brokers matters for any topic."""
+    kafka = definition.kafka
+    return any(spec.replication_factor is None for spec in (kafka.defaults, *kafka.aggregates.values()))
+
+
+def brokers_assumed_by(definition: Definition, live: Mapping[str, str]) -> int:
+    """Return the `brokers` for which a live connector was rendered, or 0 if it does not show that."""
+    kafka = definition.kafka
+    specs = {"default": kafka.defaults} | {_alias(name): spec for name, spec in kafka.aggregates.items()}
+    automatic = (alias for alias, spec in specs.items() if spec.replication_factor is None)
+    values = (View(live).number(f"topic.creation.{alias}.replication.factor", 0) for alias in automatic)
+    return next(filter(None, values), 0)
+
+
+def on_brokers(definition: Definition, brokers: int) -> Definition:
+    """Return the definition to render for a cluster of this size. Below 1, the size is unknown."""
+    if brokers < 1:
+        return definition
+
+    kafka = definition.kafka
+    defaults = kafka.defaults.on_brokers(brokers)
+    aggregates = {name: spec.on_brokers(brokers) for name, spec in kafka.aggregates.items()}
+    if MIN_IN_SYNC in defaults.config:  # a group inherits it in Connect, even if it has fewer replicas
+        for name, spec in aggregates.items():
+            in_sync = str(min(max(1, (spec.replication_factor or 1) - 1), USUAL_REPLICAS - 1))
+            aggregates[name] = replace(spec, config={MIN_IN_SYNC: in_sync, **spec.config})
+    return replace(definition, destination=replace(kafka, defaults=defaults, aggregates=aggregates))
+
+
+def _alias(aggregate_type: str) -> str:
+    return "aggregate_" + aggregate_type.replace(".", "_")
+
+
+def _replicas(spec: TopicSpec) -> str:
+    return str(spec.replication_factor or -1)  # -1 is the brokers' default
 
 
 def render_for_oldest(definition: Definition) -> dict[str, str]:
@@ -208,7 +248,7 @@ def _placeholder_values(
         "heartbeat_table": f"{_quoted(heartbeat.schema)}.{_quoted(heartbeat.name)}",
         "shard": definition.heartbeat_shard,
         "partitions": str(definition.kafka.defaults.partitions),
-        "replication_factor": str(definition.kafka.defaults.replication_factor),
+        "replication_factor": _replicas(definition.kafka.defaults),
         "topic_replacement": definition.kafka.topic_of("${routedByValue}"),
         "placement": placement_of(headers_of(definition)),
         "transforms": "outbox,contentType" if _has_content_type(definition) else "outbox",
@@ -252,7 +292,7 @@ def _topic_creation(definition: Definition) -> dict[str, str]:
 
     for name, topic in definition.kafka.aggregates.items():
         if topic != TopicSpec(topic.name, defaults.partitions, defaults.replication_factor, defaults.config):
-            alias = "aggregate_" + name.replace(".", "_")
+            alias = _alias(name)
             groups[alias] = _group(alias, pattern(topic.name), topic)
 
     config["topic.creation.groups"] = ",".join(groups)
@@ -266,7 +306,7 @@ def _group(alias: str, include: str, spec: TopicSpec) -> dict[str, str]:
     settings = {
         "include": include,
         "partitions": str(spec.partitions),
-        "replication.factor": str(spec.replication_factor),
+        "replication.factor": _replicas(spec),
         **spec.config,
     }
     return {f"topic.creation.{alias}.{key}": value for key, value in settings.items()}

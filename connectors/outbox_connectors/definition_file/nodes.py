@@ -14,6 +14,7 @@ from functools import reduce
 from typing import Any, TypeVar, cast
 
 from outbox_connectors.errors import DefinitionError, nearest
+from outbox_connectors.shared.text.quantities import AmbiguousDuration
 from outbox_connectors.value_types import FLAG, BadValue, Key, keys_of
 
 T = TypeVar("T")
@@ -95,13 +96,17 @@ class Section:
     def read(self, cls: type[T], **given: object) -> T:
         """Build the dataclass `cls` from this section. Fields passed in `given` are not read from the file.
 
-        A field that defaults to None stays None if its key is absent. Invalid values raise DefinitionError.
+        A key that is `none_if_absent` stays None if it is absent. Invalid values raise DefinitionError.
         """
         declared = keys_of(cls)
         kind = cast(Any, cls)
         for field in fields(kind):
             key = declared.get(field.name)
-            if key and field.name not in given and (self.has(key.name) or field.default is not None):
+            if (
+                key
+                and field.name not in given
+                and (self.has(key.name) or field.default is not None or key.default)
+            ):
                 given[field.name] = self.value(key.name)
         return cls(**given)
 
@@ -129,6 +134,8 @@ class Section:
             return kind.parse(text)
         except BadValue as bad:
             raise self.fault(key, bad.args[0].format(self.shown(key, text)), bad.args[1]) from None
+        except AmbiguousDuration as error:
+            raise self.fault(key, f"{error.problem}: {self.shown(key, text)}", error.remedy) from None
         except ValueError:
             raise self.fault(key, f"cannot be understood: {self.shown(key, text)}", kind.remedy) from None
 
@@ -205,7 +212,9 @@ class Section:
     def _referred_to(self, match: re.Match[str]) -> str:
         """Return the value of the key that a `<section.key>` placeholder in a default refers to."""
         *outer, key = match[1].split(".")
-        return str(reduce(Section.section, outer, self._root).value(key))
+        section = reduce(Section.section, outer, self._root)
+        value = section.value(key)
+        return str(section.keys[key].default if value is None else value)
 
     def _require_text(self, key: str, scalar: Scalar) -> str:
         """Return a scalar's text. Raise DefinitionError if it is an unquoted number or boolean."""

@@ -35,7 +35,7 @@ kafka:
   topic: <topic_scope>.event.{aggregate_type}   # the prefix keeps the topics of different pipelines apart
   defaults:
     partitions: 6
-    replication_factor: 1     # use 3 if there are at least three brokers
+    replication_factor: auto  # one replica on each broker, up to three
     config: {retention.ms: 1209600000}  # must exceed outbox.retention, or old rows cannot be pruned
   aggregates:                 # topics that apply creates; others are created by their first event
     order: {}                 # an example: put your aggregate types here

@@ -455,6 +455,8 @@ def render(
 
     Queries Kafka Connect and PostgreSQL for their versions unless --debezium and --postgres are given. With
     several shards, prints a JSON array or several YAML documents.
+
+    Kafka is not queried, so replication_factor: auto is printed as the brokers' default.
     """
     if explain and show_secrets:
         raise UsageError("--explain and --show-secrets cannot be used together")

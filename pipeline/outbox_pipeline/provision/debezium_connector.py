@@ -38,6 +38,7 @@ from outbox_pipeline.connect.client import (
     ConnectorStatus,
     FieldError,
 )
+from outbox_pipeline.connect.new_topics import with_replicas
 from outbox_pipeline.connect.registration import (
     await_restart,
     differences,
@@ -149,8 +150,8 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
             "unpack debezium-connector-postgres into a folder under plugin.path, then restart the worker",
         )
 
-    wanted = render(definition, debezium=version, postgres_major=postgres.server_major(pipeline.conn))
-    live = client.config(name)
+    live, major = client.config(name), postgres.server_major(pipeline.conn)
+    wanted = render(with_replicas(definition, live), debezium=version, postgres_major=major)
     status = None if live is None else client.status(name)
     planned = plan(live, status, wanted, name)
 
@@ -328,7 +329,7 @@ def fetch_wanted_config(pipeline: Pipeline) -> dict[str, str]:
     Raises Failed if Debezium is not installed.
     """
     return render(
-        pipeline.definition,
+        with_replicas(pipeline.definition, pipeline.client.config(pipeline.connector)),
         debezium=require_debezium(pipeline.client),
         postgres_major=postgres.server_major(pipeline.conn),
     )

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import ClassVar
 
-from outbox_connectors.definition import Definition, TopicSpec
+from outbox_connectors.definition import USUAL_REPLICAS, Definition, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import OutboxEvent
 from outbox_connectors.shared.text.quantities import some_of
@@ -20,7 +20,7 @@ from outbox_pipeline.destinations.kafka.outages import OutageMonitor, reach_brok
 from outbox_pipeline.destinations.kafka.producers import KafkaProducer, TopicLimits
 from outbox_pipeline.destinations.protocol import Destination, DestinationNames, Producers, ProgressRecord
 from outbox_pipeline.servers import Connection, OnProgress, time_limits
-from outbox_pipeline.servers.kafka import open_administrator, topics
+from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.plan import (
     HOLDS_EVENTS,
     ObjectPlan,
@@ -35,7 +35,6 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 
 # The progress topic is compacted, because only the newest records are needed.
 _PROGRESS_CONFIG = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
-_USUAL_REPLICAS = 3
 _UNDECLARED = "kafka.aggregates does not list it, so it may belong to another pipeline"
 
 
@@ -52,8 +51,8 @@ class KafkaDestination(Destination):
             return event_topics.plan(live, spec, add_partitions=add_partitions, advise_apply=has_publisher)
 
         def read_progress_spec() -> TopicSpec:
-            brokers = len(open_administrator(kafka).read_metadata(time_limits.KAFKA_ADMIN).brokers)
-            replicas = max(kafka.defaults.replication_factor, min(brokers, _USUAL_REPLICAS))
+            usual = min(topics.count_brokers(kafka), USUAL_REPLICAS)
+            replicas = max(kafka.defaults.replication_factor or 0, usual)
             return TopicSpec(name, stripes, replicas, _PROGRESS_CONFIG)
 
         def plan_progress() -> ObjectPlan:

@@ -17,7 +17,7 @@ from psycopg import errors
 
 from outbox_connectors.connector.ownership import heartbeat_topics
 from outbox_connectors.connector.profile import HEARTBEAT_TOPIC_RETENTION_MS
-from outbox_connectors.definition import Definition, Kafka, TopicSpec
+from outbox_connectors.definition import USUAL_REPLICAS, Definition, Kafka, TopicSpec
 from outbox_connectors.errors import AccessDenied, Failed
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
@@ -194,7 +194,7 @@ def _narrows(change: FieldChange, live: TopicState) -> bool:
 
 
 def _warnings(live: TopicState, spec: TopicSpec) -> Iterator[str]:
-    if live.replication_factor < spec.replication_factor:
+    if live.replication_factor < (spec.replication_factor or 0):
         yield (
             f"{spec.name} has {live.replication_factor} replicas, but the definition specifies "
             f"{spec.replication_factor}: add replicas with kafka-reassign-partitions.sh"
@@ -208,7 +208,7 @@ def _statement(spec: TopicSpec, config: Mapping[str, str]) -> str:
         {
             "topic": spec.name,
             "partitions": spec.partitions,
-            "replication_factor": spec.replication_factor,
+            "replication_factor": spec.replication_factor or "auto",
             "config": dict(config),
         }
     )
@@ -231,8 +231,7 @@ def read_cluster(definition: Definition) -> ClusterTopics:
     a single broker, no topics are returned, because replication is impossible. Raises Unreachable if Kafka is
     unavailable.
     """
-    admin = open_administrator(definition.kafka)
-    brokers = len(admin.read_metadata(time_limits.KAFKA_ADMIN).brokers)
+    brokers = topics.count_brokers(definition.kafka)
     if brokers == 1:
         return ClusterTopics(brokers)
     with Reader(definition.kafka) as reader:
@@ -337,7 +336,7 @@ def replica_findings(cluster: ClusterTopics) -> Iterator[Finding]:
                 f"Kafka has {cluster.brokers} brokers, but only one replica of {_listed(single)}: "
                 f"a broker failure would stop the pipeline, and a disk failure would destroy {content}"
             )
-            step = f"{_ADD_REPLICAS}, and set {setting} to {min(cluster.brokers, 3)}"
+            step = f"{_ADD_REPLICAS}, and set {setting} to {min(cluster.brokers, USUAL_REPLICAS)}"
             yield Finding(code, Severity.WARNING, cause, NextStep(step), _SOURCE)
     yield from _insync_findings((*cluster.of_pipeline, *cluster.of_connect, *cluster.of_kafka))
 

@@ -26,6 +26,7 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 READ_SECONDS: Final = 5.0
 _LAST_RECORDS: Final = -2010  # librdkafka's RD_KAFKA_OFFSET_TAIL(10)
 _RECORD: Final = re.compile(rb"(-?[0-9]{1,19}) (.{1,500})")
+_NEEDS_SET_UP: Final = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 _REMEDY: Final = "run outboxctl relay --init, and check that the relay may read and write this topic"
 
 
@@ -86,7 +87,9 @@ def read(definition: Definition) -> dict[int, list[ProgressRecord]]:
         try:
             return _read_last_records(consumer, names.progress_topic)
         except KafkaException as error:
-            raise Failed(error.args[0].str(), where=f"topic {names.progress_topic}", remedy=_REMEDY) from None
+            reason = error.args[0]
+            remedy = _REMEDY if reason.code() in _NEEDS_SET_UP else "check that Kafka is running"
+            raise Failed(reason.str(), where=f"topic {names.progress_topic}", remedy=remedy) from None
 
 
 def _read_last_records(consumer: Consumer, name: str) -> dict[int, list[ProgressRecord]]:

@@ -101,6 +101,11 @@ def inspect(
     }
 
 
+def count_brokers(kafka: Kafka) -> int:
+    """Return the number of running brokers. Raises Unreachable if Kafka is unavailable."""
+    return len(open_administrator(kafka).read_metadata(SECONDS).brokers)
+
+
 def validate_creation(kafka: Kafka, specs: Sequence[TopicSpec]) -> None:
     """Raise the error that `create` would raise, such as AccessDenied. Creates nothing."""
     if specs:
@@ -131,9 +136,13 @@ def create(kafka: Kafka, specs: Sequence[TopicSpec]) -> tuple[str, ...]:
 def _request_creation(
     admin: Administrator, specs: Sequence[TopicSpec], *, validate_only: bool
 ) -> tuple[str, ...]:
+    if any(spec.replication_factor is None for spec in specs):
+        brokers = len(admin.read_metadata(SECONDS).brokers)
+        specs = [spec.on_brokers(brokers) for spec in specs]
+
     wanted = [
         NewTopic(
-            spec.name, spec.partitions, replication_factor=spec.replication_factor, config=dict(spec.config)
+            spec.name, spec.partitions, spec.replication_factor or BROKER_DEFAULT, config=dict(spec.config)
         )
         for spec in specs
     ]
