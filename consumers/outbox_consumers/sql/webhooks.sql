@@ -3,8 +3,8 @@
 -- name: webhook_add_endpoint
 -- Add an endpoint.
 -- If it exists with the same secret and `replace` is set, update its URL and event types instead.
-INSERT INTO {endpoint} AS e (name, url, events, secret)
-VALUES (%(name)s, %(url)s, %(events)s, %(secret)s)
+INSERT INTO {endpoint} AS e (name, url, events, secret, added_in)
+VALUES (%(name)s, %(url)s, %(events)s, %(secret)s, {this_database})
 ON CONFLICT (name) DO UPDATE SET url = excluded.url, events = excluded.events
 WHERE e.secret = excluded.secret AND (%(replace)s OR (e.url, e.events) = (excluded.url, excluded.events))
 
@@ -29,6 +29,7 @@ CREATE INDEX IF NOT EXISTS {index} ON {attempt} (endpoint, position)
 
 -- name: webhook_create_endpoint
 -- Create the table of webhook endpoints. It holds references to secrets, never the secrets. Needs CREATE on the schema.
+-- `added_in` identifies the database that may send to the endpoint. A copy has another identity.
 CREATE TABLE IF NOT EXISTS {endpoint} (
     name text PRIMARY KEY,
     url text NOT NULL,
@@ -40,7 +41,9 @@ CREATE TABLE IF NOT EXISTS {endpoint} (
     failures integer NOT NULL DEFAULT 0,
     failing_since timestamptz,
     last_error text NOT NULL DEFAULT '',
-    not_before timestamptz
+    not_before timestamptz,
+    -- An upgrade adds the following columns to an existing table.
+    added_in text
 ) WITH (fillfactor = 50)
 
 -- name: webhook_create_ready_index
@@ -65,6 +68,10 @@ LEFT JOIN (
       AND (state IN ('new', 'waiting') OR state = 'ready' OR state = 'later' OR state = 'leased' OR state = 'dead')
     GROUP BY topic
 ) AS j ON j.topic = e.name
+
+-- name: webhook_find_copied
+-- List the endpoints that were added in another database.
+SELECT name FROM {endpoint} WHERE added_in <> {this_database} ORDER BY name
 
 -- name: webhook_find_ended
 -- Find an endpoint's dead jobs. If event ids are given, find those events' dead or delivered jobs instead.
@@ -104,6 +111,10 @@ FOR KEY SHARE
 INSERT INTO {attempt} (endpoint, event_id, event_type, attempt, outcome, status, seconds, detail)
 SELECT endpoint, event_id, event_type, attempt, outcome, status, seconds, detail
 FROM json_populate_recordset(NULL::{attempt}, %(attempts)s::json)
+
+-- name: webhook_move
+-- Let this database send to all endpoints.
+UPDATE {endpoint} SET added_in = {this_database} WHERE added_in IS DISTINCT FROM {this_database}
 
 -- name: webhook_pause
 -- Pause an endpoint. One in the state 'gone' is left alone, because it must not start collecting events
@@ -148,6 +159,10 @@ UPDATE {job}
 SET state = CASE WHEN queue IS NULL THEN 'ready' ELSE 'new' END,
     attempts = 0, suspect = false, created_at = now(), due_at = now(), ended_at = NULL
 WHERE position = ANY(%(positions)b::bigint[]) AND ended_at IS NOT NULL
+
+-- name: webhook_record_database
+-- Record this database in the endpoints of an earlier release.
+UPDATE {endpoint} SET added_in = {this_database} WHERE added_in IS NULL
 
 -- name: webhook_remove_endpoint
 -- Delete an endpoint. Waits for transactions that add jobs for it.
@@ -196,7 +211,7 @@ WHERE position = ANY(ARRAY(
         FROM {endpoint}
         LEFT JOIN unnest(%(names)b::text[], %(free)b::integer[]) AS known(name, free) USING (name)
         WHERE state = 'active' AND (not_before IS NULL OR not_before <= %(now)s)
-          AND EXISTS (SELECT FROM {worker} WHERE id = %(worker)s)
+          AND (added_in = {this_database}) IS NOT FALSE AND EXISTS (SELECT FROM {worker} WHERE id = %(worker)s)
         ORDER BY random()
     ) AS endpoint
     CROSS JOIN LATERAL (
@@ -211,3 +226,8 @@ WHERE position = ANY(ARRAY(
 ))
 RETURNING position, taken, attempts, suspect, priority, uuid_send(event_id) AS event_id, event_type, topic,
           partition, "offset", key, payload, headers
+
+-- name: webhook_this_database
+-- Identify this database as the outbox does. A failover changes nothing, but a dump or a template gives another identity.
+(SELECT concat('database ', oid, ' of server ', system_identifier)
+ FROM pg_catalog.pg_database, pg_catalog.pg_control_system() WHERE datname = current_database())

@@ -51,7 +51,7 @@ from outbox_consumers.webhooks.delivery_policy import (
     outcome_of,
 )
 from outbox_consumers.webhooks.endpoints import Endpoint, Endpoints
-from outbox_consumers.webhooks.webhook_tables import execute
+from outbox_consumers.webhooks.webhook_tables import copy_refusal, execute, find_copied
 
 if TYPE_CHECKING:
     from outbox_consumers.webhooks.http_client import WebhookClient
@@ -94,7 +94,7 @@ _BACKLOG: Final = {
     "waiting": "Deliveries that are neither delivered nor dead",
     "oldest_waiting_seconds": "Age of the oldest waiting delivery",
     "dead": "Deliveries that were abandoned",
-    "active": "1 unless the endpoint is paused, suspended or gone",
+    "active": "1 unless the endpoint is paused, suspended, gone or copied from another database",
 }
 
 
@@ -188,6 +188,7 @@ class DeliveryWorker(RegisteredWorker):
         self._ended: SimpleQueue[tuple[str, LeasedJob, AttemptResult]] = SimpleQueue()
         self._unrecorded: list[DeliveryAttempt] = []
         self._prune_at = 0.0
+        self._copied: list[str] = []
 
     def run_in(self, host: Host) -> None:
         """Deliver webhooks until `stopping` returns True, then finish and record the in-flight requests."""
@@ -324,6 +325,13 @@ class DeliveryWorker(RegisteredWorker):
                 conn, self._table, "webhook_prune_attempts", retention=retention, limit=PRUNE_AT_ONCE
             )
             self._prune_at = self._now() + (0 if pruned.rowcount == PRUNE_AT_ONCE else PRUNE_SECONDS)
+            self._report_copied(conn)
+
+    def _report_copied(self, conn: psycopg.Connection[Any]) -> None:
+        copied = find_copied(conn, self._table)
+        if copied and copied != self._copied:
+            log.error("%s", copy_refusal(copied))
+        self._copied = copied
 
 
 def _log_failure(attempt: DeliveryAttempt) -> None:

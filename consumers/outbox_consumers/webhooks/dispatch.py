@@ -37,7 +37,7 @@ from outbox_consumers.webhooks.addresses import Resolve, resolve_host
 from outbox_consumers.webhooks.delivery_policy import AttemptResult, DeliveryPolicy
 from outbox_consumers.webhooks.delivery_worker import DeliveryCounts, DeliveryWorker, MonitoredDeliveries
 from outbox_consumers.webhooks.endpoints import ALL_EVENTS, Endpoints
-from outbox_consumers.webhooks.webhook_tables import CONSUMER, execute
+from outbox_consumers.webhooks.webhook_tables import CONSUMER, copy_refusal, execute, find_copied
 
 if TYPE_CHECKING:
     from outbox_consumers.webhooks.http_client import WebhookClient
@@ -58,7 +58,8 @@ class Webhooks(JobApplication):
 
     Each event becomes one job for each endpoint that subscribes to its type. Delivery is at least once,
     with the event's id in the header `webhook-id`. Events with the same key reach an endpoint in order.
-    A slow or failing endpoint does not delay the others.
+    A slow or failing endpoint does not delay the others. A copy of the database, such as a restored dump,
+    sends nothing to the original's endpoints until `outboxctl inbox init --moved` is run on it.
 
     :param policy: Limits for deliveries.
     :param expired: As in `Policies`.
@@ -164,10 +165,12 @@ class Webhooks(JobApplication):
     def send_test(self, name: str) -> AttemptResult:
         """Send a `webhook.test` event to an endpoint, even an inactive one, and return the result.
 
-        The attempt is neither stored nor retried.
+        The attempt is neither stored nor retried. A copy of the endpoint's database raises OutboxError.
         """
         with self._open_connection() as conn:
             endpoint = Endpoints(conn, self.table).get(name)
+            if name in find_copied(conn, self.table):
+                raise copy_refusal([name])
         event = Job(TEST_TYPE, {"endpoint": name}).event()
         with self._new_client() as client:
             return client.send(endpoint, str(event.id), body_of(event))
@@ -184,7 +187,7 @@ class Webhooks(JobApplication):
     def _check(self) -> None:
         self._new_client()
         with self._open_connection() as conn:
-            Endpoints(conn, self.table).find(())
+            find_copied(conn, self.table)
 
     def _new_worker(self, name: str, kill: bool) -> DeliveryWorker:
         policy = self._policy

@@ -22,6 +22,7 @@ from outbox_consumers.webhooks.delivery_policy import EndpointHealth
 from outbox_consumers.webhooks.signatures import check_reference
 
 ALL_EVENTS: Final = "*"
+COPIED: Final = "copied"
 LONGEST_OVERLAP: Final = timedelta(days=365)
 _REMOVING: Final = "its removal has begun"
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -59,6 +60,7 @@ class Endpoints:
 
     def __init__(self, conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> None:
         self._conn = conn
+        self._table = table
         self._execute = partial(webhook_tables.execute, conn, table)
 
     def add(
@@ -124,9 +126,12 @@ class Endpoints:
     def status(self) -> list[dict[str, Any]]:
         """List all endpoints with their state and backlog.
 
-        The query scans all undelivered webhooks, so its cost grows with the backlog.
+        The state is "copied" if the endpoint was added in another database, of which this one is a copy. The
+        query scans all undelivered webhooks, so its cost grows with the backlog.
         """
-        return self._execute("webhook_read_status").fetchall()
+        copied = webhook_tables.find_copied(self._conn, self._table)
+        rows = self._execute("webhook_read_status")
+        return [row | {"state": COPIED} if row["name"] in copied else row for row in rows]
 
     def pause(self, name: str) -> None:
         """Stop sending new requests to an endpoint. Its events are queued until `resume` is called."""

@@ -14,9 +14,11 @@ from typing import Any, Final
 import psycopg
 from psycopg import errors
 from psycopg.rows import dict_row
-from psycopg.sql import Composable, Identifier, Literal
+from psycopg.sql import SQL, Composable, Identifier, Literal
 
+from outbox_connectors.errors import Refused
 from outbox_connectors.shared.clients.table_schemas import with_schema
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxDenied, InboxUnusable, UsageError
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
@@ -33,7 +35,8 @@ def names(table: str) -> dict[str, str]:
 
 def placeholders(table: str) -> dict[str, Composable]:
     """Return the identifiers and literals to substitute into the webhook SQL templates."""
-    return {kind: sql.table(name) for kind, name in names(table).items()} | {"consumer": Literal(CONSUMER)}
+    parts = {"consumer": Literal(CONSUMER), "this_database": SQL(sql.get("webhook_this_database").strip())}
+    return {kind: sql.table(name) for kind, name in names(table).items()} | parts
 
 
 @cache
@@ -52,11 +55,35 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
     by_endpoint, ready = (index_name(table, end) for end in ("webhook_by_endpoint", "job_webhook"))
     return (
         step("table", endpoint, "webhook_create_endpoint"),
+        step("format", f"of {endpoint}", "webhook_record_database"),
         step("table", attempt, "webhook_create_attempt"),
         step("index", by_endpoint, "webhook_create_attempt_index", index=Identifier(by_endpoint)),
         step("index", ready, "webhook_create_ready_index", index=Identifier(ready)),
         step("view", status, "webhook_create_status"),
         *(step("rights", f"of {role} on {endpoint}", "webhook_grant", role=sql.role(role)) for role in roles),
+    )
+
+
+def move_step(table: str) -> Step:
+    """Return the step that lets this database send to the endpoints of the database that it replaces."""
+    return Step("database", f"of {names(table)['endpoint']}", compose("webhook_move", table).decode())
+
+
+def find_copied(conn: psycopg.Connection[Any], table: str) -> list[str]:
+    """Return the endpoints to which this database must not send, because they were added in another one."""
+    return [row["name"] for row in execute(conn, table, "webhook_find_copied")]
+
+
+def copy_refusal(endpoints: Sequence[str]) -> Refused:
+    """Return the error that explains why these endpoints get no requests."""
+    return Refused(
+        f"no webhooks are sent to {some_of(endpoints)}, because this database is a copy of the one in which "
+        "these endpoints were added",
+        choices=[
+            "if it replaces that database, after a move, restore or major upgrade, run outboxctl inbox init "
+            "with --webhooks --moved",
+            "if it is a copy for staging, remove these endpoints with outboxctl webhooks remove",
+        ],
     )
 
 
@@ -77,5 +104,7 @@ def execute(
         return cursor.execute(compose(statement, with_schema(table)), values, prepare=False)
     except errors.UndefinedTable:
         raise InboxUnusable(f"{table} has no tables for webhooks", remedy=_INIT) from None
+    except errors.UndefinedColumn:
+        raise InboxUnusable(f"the tables for webhooks of {table} are out of date", remedy=_INIT) from None
     except errors.InsufficientPrivilege as error:
         raise InboxDenied(str(error).splitlines()[0], remedy=f"{_INIT} --grant <this role>") from None

@@ -77,6 +77,12 @@ inbox.add_command(rename_)
     help="How to partition a new inbox. With daily partitions, old ids are removed with DROP TABLE instead "
     "of DELETE. The drawback is that pg_restore --clean fails on the database.",
 )
+@click.option(
+    "--moved",
+    is_flag=True,
+    help="Confirm that this database replaces the one in which the webhook endpoints were added, after a "
+    "move, restore or major upgrade. Never use this option on a copy for staging. Implies --webhooks.",
+)
 @dry_run_option()
 @click.option(
     "--sql",
@@ -91,6 +97,7 @@ def init(
     with_jobs: bool,
     webhooks: bool,
     partition: str,
+    moved: bool,
     dry_run: bool,
     as_sql: bool,
 ) -> CommandResult:
@@ -99,14 +106,14 @@ def init(
         raise UsageError("--consumer requires --grant", remedy="add --grant ROLE")
 
     table = target.table
-    webhooks = webhooks or isinstance(target.app, Webhooks)
+    webhooks = webhooks or moved or isinstance(target.app, Webhooks)
     with_jobs = with_jobs or webhooks or isinstance(target.app, durable.DurableInbox)
     daily_from = datetime.now(UTC).date() if partition == Partitioning.DAILY else None
     todo = schema.steps(table, roles, daily_from=daily_from)
     if with_jobs:
         todo += durable.steps(table, roles)
     if webhooks:
-        todo += webhook_tables.steps(table, roles)
+        todo += webhook_tables.steps(table, roles) + ((webhook_tables.move_step(table),) if moved else ())
         consumers += (webhook_tables.CONSUMER,) if consumers else ()
     if as_sql:
         todo += row_security.steps(table, roles, consumers, jobs=with_jobs)

@@ -12,7 +12,8 @@ import click
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.shared.text import quantities, shell
 from outbox_connectors.shared.text.escaping import excerpt
-from outbox_consumers.webhooks import Endpoints, Webhooks
+from outbox_consumers.webhooks import Endpoints, Webhooks, webhook_tables
+from outbox_consumers.webhooks.endpoints import COPIED
 from outbox_pipeline.cli import Invocation, consumer_database, options, output, pass_invocation
 from outbox_pipeline.cli.consumer_database import table_option
 from outbox_pipeline.cli.output import CommandResult
@@ -83,6 +84,8 @@ def list_(dsn: str, table: str) -> CommandResult:
     """List the endpoints with their state, backlog and last error."""
     with _open_endpoints(dsn, table) as endpoints:
         found = endpoints.status()
+    if copied := [endpoint["name"] for endpoint in found if endpoint["state"] == COPIED]:
+        output.print_warning(str(webhook_tables.copy_refusal(copied)))
     header = ["ENDPOINT", "STATE", "WAITING", "OLDEST", "DEAD", "EVENTS", "URL", "LAST ERROR"]
     return CommandResult(found, output.table(map(_endpoint_cells, found), header))
 
@@ -104,6 +107,8 @@ def send_test(name: str, reference: str, dry_run: bool) -> CommandResult:
     with _open_endpoints(app.dsn.value, app.table) as endpoints:
         url = endpoints.get(name).url
         state = next((row["state"] for row in endpoints.status() if row["name"] == name), "active")
+    if state == COPIED:
+        raise webhook_tables.copy_refusal([name])
     if state != "active":
         lost = ", and collects no events" if state == "gone" else ""
         resume = shell.command("outboxctl webhooks resume {}", name)
