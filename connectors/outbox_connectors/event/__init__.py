@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import MAXYEAR, MINYEAR, UTC, datetime
 from decimal import Decimal, InvalidOperation
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from outbox_connectors import record
@@ -28,6 +28,9 @@ _AGGREGATE_TYPE = re.compile(record.AGGREGATE_TYPE_PATTERN)
 # numbers without them, which makes a number longer by less than _GROWTH characters; 5e-324 grows most.
 _EXPONENT = re.compile(r"\de[+-]")
 _GROWTH: Final = 350
+_FAR: Final = 2  # a value is measured exactly only up to this multiple of its limit
+_LEAST_PER_MEMBER: Final = len("0, ")
+_LONGEST_ESCAPE: Final = len("\\u0041")
 # jsonb keeps numbers as `numeric`: PostgreSQL docs, Numeric Types.
 _MAX_WEIGHT: Final = 131_071
 _MAX_SCALE: Final = 16_383
@@ -196,10 +199,12 @@ def _check_moment(value: object) -> None:
 
 def _check_size(name: str, size: int, limit: int) -> None:
     if size > limit:
-        raise TooLarge(
-            f"{name} has {size:,} bytes, the limit is {limit:,}",
-            remedy="store the large data elsewhere and send a reference" if name == "payload" else "",
-        )
+        raise _too_large(name, f"{size:,}", limit)
+
+
+def _too_large(name: str, size: str, limit: int) -> TooLarge:
+    remedy = "store the large data elsewhere and send a reference" if name == "payload" else ""
+    return TooLarge(f"{name} has {size} bytes, the limit is {limit:,}", remedy=remedy)
 
 
 def _utf8(name: str, text: str) -> bytes:
@@ -222,9 +227,12 @@ def json_text(name: str, value: object, limit: int) -> str:
     try:
         if isinstance(value, JsonText):
             text = value.text
+            _check_estimate(name, len(text) // _LONGEST_ESCAPE, limit)
             printed = jsonb_text(value.text)
         else:
+            _check_estimate(name, _least_size(value, _FAR * limit), limit)
             text = printed = to_json(value)
+            _check_estimate(name, len(text), limit)
             check_round_trip(value, text)
 
         size = len(_utf8(name, printed))
@@ -250,6 +258,28 @@ def json_text(name: str, value: object, limit: int) -> str:
     except RecursionError:
         raise InvalidJson(f"{name} is not JSON: nested too deeply") from None
     return text
+
+
+def _check_estimate(name: str, least_size: int, limit: int) -> None:
+    """Refuse a value that is far too large, because its exact size would take long to compute."""
+    if least_size > _FAR * limit:
+        raise _too_large(name, f"more than {_FAR * limit:,}", limit)
+
+
+def _least_size(value: object, enough: int) -> int:
+    """Return a lower bound for the length of a value as JSON. Stops counting beyond `enough`."""
+    values: list[Any] = [value]
+    size = 0
+    for one in values:  # it grows meanwhile
+        kind = type(one)
+        if kind is str:
+            size += len(one)
+        elif kind is dict or kind is list or kind is tuple:
+            size += _LEAST_PER_MEMBER * len(one)
+            if size > enough:
+                break
+            values += one.values() if kind is dict else one
+    return size
 
 
 def _reason(error: ValueError) -> str:

@@ -34,6 +34,8 @@ def moment(text: str | None, option: str = "--since") -> datetime | None:
     if text is None:
         return None
     try:
+        if text.isdecimal() and len(text) > len("20260131"):  # Python reads some Unix times as dates
+            raise ValueError(text)
         parsed = datetime.fromisoformat(text)
         return parsed.astimezone(UTC) if parsed.tzinfo else parsed.replace(tzinfo=UTC)
     except (ValueError, OverflowError):

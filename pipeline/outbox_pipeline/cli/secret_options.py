@@ -35,7 +35,7 @@ _URL_SECRET = re.compile(r"[@?]|(?<!/)/[^/]{20}")
 def _read_value_file(reference: str, option: str) -> str:
     """Read the file given as `@FILE` in `reference`, and return its text without surrounding whitespace.
 
-    Raises UsageError, mentioning `option`, if the file is unreadable, empty or too large.
+    Raises UsageError, mentioning `option`, if the file is unreadable, empty, too large or not UTF-8.
     """
     try:
         with Path(reference[1:]).open("rb") as file:
@@ -46,7 +46,12 @@ def _read_value_file(reference: str, option: str) -> str:
     if not content.strip() or len(content) > _MAX_FILE_BYTES:
         problem = "is too large" if content.strip() else "is empty"
         raise UsageError(problem, where=f"{option} {reference}", remedy="put only the value in the file")
-    return content.decode(errors="surrogateescape").strip()
+    try:
+        return content.decode("utf-8-sig").strip()
+    except UnicodeDecodeError:
+        raise UsageError(
+            "is not UTF-8 text", where=f"{option} {reference}", remedy="save it as UTF-8"
+        ) from None
 
 
 def connection_string(given: str, option: str) -> str:

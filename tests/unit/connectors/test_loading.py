@@ -93,7 +93,7 @@ def test_a_minimal_definition_gets_the_expected_defaults() -> None:
     assert found.outbox.table == TableName("public", "outbox")
     assert (found.outbox.payload, found.outbox.partition) == (Payload.JSONB, Partitioning.NONE)
     assert found.outbox.retention == timedelta(days=7)
-    assert (found.kafka.defaults.partitions, found.kafka.defaults.replication_factor) == (6, 1)
+    assert (found.kafka.defaults.partitions, found.kafka.defaults.replication_factor) == (6, None)
     assert found.kafka.topic_of("order") == "outbox.event.order"
     assert found.watch.heartbeat_interval == timedelta(seconds=10)
     assert (found.watch.warn_left, found.watch.critical_left) == (timedelta(hours=4), timedelta(hours=1))
@@ -127,6 +127,7 @@ def changed(old: str, new: str) -> str:
     return MINIMAL.replace(old, new, 1)
 
 
+@pytest.mark.usefixtures("collected_garbage")
 @pytest.mark.parametrize(
     ("text", "line", "problem"),
     [

@@ -10,7 +10,7 @@ import pytest
 from outbox_connectors.connector import router_records, strimzi
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.drift import drift
-from outbox_connectors.connector.profile import render, render_for_oldest
+from outbox_connectors.connector.profile import on_brokers, render, render_for_oldest
 from outbox_connectors.connector.router_records import RouterRecords, unsupported_parts
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.connector.wire_form import deviations
@@ -36,7 +36,7 @@ COLUMNS = {
 def test_connector_config_with_the_default_record_format_matches_the_saved_snapshot(case: str) -> None:
     name, debezium, major = case.split()
     found = loads({"minimal": MINIMAL, "full": FULL}[name], source="", environ={})
-    config = render(found, debezium=Version.parse(debezium), postgres_major=int(major))
+    config = render(on_brokers(found, 1), debezium=Version.parse(debezium), postgres_major=int(major))
     assert [f"{key}={value}" for key, value in config.items()] == RENDERED[case]
 
 
@@ -96,6 +96,7 @@ def test_an_unsupported_kafka_record_format_in_outbox_yaml_is_reported_with_the_
     assert found.startswith(named)
 
 
+@pytest.mark.usefixtures("collected_garbage")
 @pytest.mark.parametrize(
     "payload",
     [

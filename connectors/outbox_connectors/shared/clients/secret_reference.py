@@ -37,8 +37,10 @@ def resolve(written: Secret, environ: Mapping[str, str]) -> Secret:
 def _read_secret_file(path: str, key: str | None) -> str | None:
     """Read a whole file, or the value of `key` in a `key=value` file. Returns None if the key is missing."""
     try:
-        with open(path, encoding="utf-8", errors="replace") as file:
+        with open(path, encoding="utf-8-sig") as file:
             text = file.read(_MAX_FILE_CHARACTERS)
+    except UnicodeDecodeError:
+        raise DefinitionError("is not UTF-8 text", where=path, remedy="save it as UTF-8") from None
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
         raise DefinitionError(problem, where=path, remedy="check the path in the file reference") from None

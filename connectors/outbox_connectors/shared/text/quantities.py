@@ -30,15 +30,27 @@ _BYTES: Final = {"b": 1} | {
 _PART = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)\s*", re.IGNORECASE)
 
 
+class AmbiguousDuration(ValueError):
+    """A duration with the unit `M`, which can mean minutes or months."""
+
+    problem: Final = "is ambiguous, because M can mean months or minutes"
+    remedy: Final = "write a month as 30 days, and a minute as 1m"
+
+    def __str__(self) -> str:
+        return f"{self.args[0]!r} {self.problem} ({self.remedy})"
+
+
 def duration(text: str) -> timedelta:
     """Parse a duration such as `30s`, `7 days`, `1h 30m` or `250ms`.
 
-    Raises ValueError for invalid input, including a number without a unit.
+    Raises ValueError for invalid input, including a number without a unit, and AmbiguousDuration for `1M`.
     """
     rest = text
     total = 0.0
     while rest:
         part = _PART.match(rest)
+        if part and part[2] == "M":
+            raise AmbiguousDuration(text)
         word = part[2].lower() if part else ""
         unit = _SECONDS.get(word) or _SECONDS.get(word.removesuffix("s"))
         if part is None or unit is None:
