@@ -45,7 +45,7 @@ x-unprivileged: &unprivileged
 # Our own services.
 x-outbox: &outbox
   <<: *unprivileged
-  image: outbox-pipeline:0.2.0
+  image: outbox-pipeline:0.3.0
   pull_policy: never  # `passwords` builds it; several builds of one name can collide
   init: true
   read_only: true

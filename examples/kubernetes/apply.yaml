@@ -19,7 +19,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: apply
-          image: outbox-pipeline:0.2.0  # or any image with the package
+          image: outbox-pipeline:0.3.0  # or any image with the package
           command: [outboxctl, apply]
           envFrom:
             - secretRef: {name: outbox-apply}  # PGHOST, PGUSER, PGPASSWORD, and what outbox.yaml refers to

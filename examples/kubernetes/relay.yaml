@@ -21,7 +21,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: relay
-          image: outbox-pipeline:0.2.0  # or any image with the package
+          image: outbox-pipeline:0.3.0  # or any image with the package
           command: [outboxctl, relay, --listen, "0.0.0.0:9188"]
           envFrom:
             - secretRef: {name: outbox-relay}  # PGHOST, PGUSER, PGPASSWORD, and what outbox.yaml refers to

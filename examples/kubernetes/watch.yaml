@@ -22,7 +22,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: watch
-          image: outbox-pipeline:0.2.0  # or any image with the package
+          image: outbox-pipeline:0.3.0  # or any image with the package
           command: [outboxctl, watch, --serve, "0.0.0.0:9187", --no-maintenance]
           envFrom:
             - secretRef: {name: outbox-watch}  # PGHOST, PGUSER, PGPASSWORD, and what outbox.yaml refers to

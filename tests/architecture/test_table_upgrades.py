@@ -6,6 +6,7 @@ else, so an index or a function that has to change needs a new name. tests/upgra
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -57,14 +58,23 @@ def has_column(statement: str, column: str) -> bool:
 CURRENT = read_definitions(REPOSITORY / root for root in previous_release.SOURCE_ROOTS)
 
 
-def test_every_database_schema_change_since_the_previous_release_has_a_migration(tmp_path: Path) -> None:
-    previous = read_definitions(previous_release.extract(tmp_path))
+@pytest.mark.parametrize("revision", previous_release.FORMATS.values())
+def test_every_schema_change_since_an_earlier_format_has_a_migration(tmp_path: Path, revision: str) -> None:
+    previous = read_definitions(previous_release.extract(tmp_path, revision))
     assert "pipeline/gap_create" in previous
 
     changes = {
         name: changes_without_upgrade(previous[name], CURRENT[name]) for name in previous.keys() & CURRENT
     }
     assert {name: lines for name, lines in changes.items() if lines} == {}
+
+
+def test_a_change_to_the_tables_comes_with_a_django_migration() -> None:
+    """Otherwise `migrate --check` would not notice it. Add a migration, and then update both values."""
+    migrations = REPOSITORY / "pipeline/outbox_pipeline/frameworks/django/migrations"
+    lines = [line for name in sorted(CURRENT) for line in lines_of(CURRENT[name])]
+    digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()[:12]
+    assert (max(file.stem for file in migrations.glob("0*.py")), digest) == ("0003_format_4", "fa1ae8717d29")
 
 
 def test_schema_upgrades_cover_every_added_column() -> None:

@@ -1,4 +1,4 @@
-"""A writer, a consumer and a durable inbox that use only the interface of the previous release.
+"""A writer, a consumer and a durable inbox that use only the interface of every earlier release.
 
 As a program it writes events: `upgraded_application.py COUNT [transient]`; transient rows are not kept.
 """
@@ -22,6 +22,10 @@ billing = Consumer(
     "billing", kafka={**KAFKA, "group.id": f"{TOPIC}.billing"}, dsn="", topics=[TOPIC], retry=RETRY
 )
 mailing = DurableInbox("mailing", kafka={**KAFKA, "group.id": f"{TOPIC}.mailing"}, dsn="", topics=[TOPIC])
+
+for one, other in (billing, mailing), (mailing, billing):
+    if distinct_from := getattr(one, "distinct_from", None):  # only the release of format 2 has and needs it
+        distinct_from(other.name)
 
 
 @billing.handler("Placed", on_failure="park")

@@ -1,8 +1,7 @@
-"""The source of the release from which an upgrade is tested. It is read from the repository's history."""
+"""The source of the releases from which upgrades are tested. It is read from the repository's history."""
 
 from __future__ import annotations
 
-import re
 import subprocess
 from pathlib import Path
 
@@ -10,21 +9,18 @@ import pytest
 
 from local_stack.layout import REPOSITORY
 
-BEFORE_THE_FIRST_TAG = "63d29d0d"
+FORMATS = {1: "63d29d0d", 2: "cfcc4ee7", 3: "1f70836b"}  # the commit that stands for each stored format
 SOURCE_ROOTS = ("connectors", "consumers", "pipeline")
-_RELEASE_TAG = re.compile(r"v\d+\.\d+\.\d+")
 
 
-def extract(folder: Path, revision: str = "") -> list[Path]:
-    """Copy the source roots of a revision, by default the previous release, into `folder`.
+def extract(folder: Path, revision: str) -> list[Path]:
+    """Copy the source roots of a revision into `folder`.
 
     Returns their paths. Skips the test in a source archive or a shallow clone, which lack the history.
     """
-    if _git("cat-file", "-e", BEFORE_THE_FIRST_TAG).returncode != 0:
+    if _git("cat-file", "-e", revision).returncode != 0:
         pytest.skip("needs the repository's history")
 
-    tags = _git("tag", "--merged=HEAD", "--no-contains=HEAD", "--sort=-version:refname").stdout.decode()
-    revision = revision or next(filter(_RELEASE_TAG.fullmatch, tags.split()), BEFORE_THE_FIRST_TAG)
     archive = _git("archive", revision, *SOURCE_ROOTS).stdout
     subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
     return [folder / root for root in SOURCE_ROOTS]

@@ -12,8 +12,10 @@ from typing import LiteralString
 
 from fixtures.provision import PROGRAM, Pipeline
 from local_stack.layout import REPOSITORY
+from support import pages
 from support.waiting import PATIENCE_SECONDS, until
 
+WITH_CONNECTOR, WITH_RELAY, FOR_INBOX, AFTERWARDS = pages.code("how-to/upgrade", "sh")
 PROGRAMS = REPOSITORY / "tests" / "programs"
 CONSUMERS = ("billing", "mailing")
 TABLES = """
@@ -64,6 +66,12 @@ class Deployment:
         )
         assert done.returncode in codes, done.stdout + done.stderr
         return done.stdout
+
+    def follow(self, block: str) -> None:
+        """Run the commands of the guide. A comment names a further exit code that a command may have."""
+        for line in block.splitlines():
+            command, _, code = line.partition("# exits ")
+            self.shell(command, codes=(0, int(code.split()[0])) if code else (0,))
 
     def set_up(self, *, relay: bool) -> None:
         self.pipeline.sql(TABLES)

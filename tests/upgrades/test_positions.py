@@ -19,8 +19,6 @@ from support.backups import Backups
 from support.consumer_programs import consumer_program
 from support.waiting import until
 
-FORMAT_3 = "1f70836b"
-
 
 @dataclass(frozen=True, slots=True)
 class OldRelease:
@@ -52,7 +50,7 @@ class OldRelease:
 
 @pytest.fixture(scope="module")
 def old_packages(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    return previous_release.extract(tmp_path_factory.mktemp("old"), FORMAT_3)
+    return previous_release.extract(tmp_path_factory.mktemp("old"), previous_release.FORMATS[3])
 
 
 @pytest.fixture

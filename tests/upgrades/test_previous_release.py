@@ -1,49 +1,25 @@
-"""A pipeline and inboxes that the previous release created, and left with unfinished work, go on working."""
+"""A pipeline and inboxes that an earlier release created, and left with unfinished work, go on working."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
-from pathlib import Path
 
-import pytest
-
-from fixtures.provision import Pipeline
 from fixtures.stack import Database, Stack
 from outbox_consumers import inbox_script
 from outbox_pipeline.frameworks import ddl
-from support import pages, previous_release
 from support.lost_slot import lose_slot
 from support.table_structure import structure
 from support.waiting import until
-from upgrades.deployment import MISSING, REPEATED, TABLES, Deployment
-
-WITH_CONNECTOR, WITH_RELAY, FOR_INBOX, AFTERWARDS = pages.code("how-to/upgrade", "sh")
-
-
-@pytest.fixture(scope="module")
-def previous_packages(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    return previous_release.extract(tmp_path_factory.mktemp("previous"))
-
-
-@pytest.fixture
-def new(own_pipeline: Pipeline) -> Deployment:
-    return Deployment.of(own_pipeline)
-
-
-@pytest.fixture
-def old(new: Deployment, previous_packages: list[Path]) -> Deployment:
-    old = new.with_variables(PYTHONPATH=os.pathsep.join(map(str, previous_packages)))
-    imported = old.shell("python -c 'import outbox_consumers as c; print(c.__file__)'")
-    assert str(previous_packages[0].parent) in imported
-    return old
-
-
-def follow(deployment: Deployment, block: str) -> None:
-    """Run the commands of the guide. A comment names a further exit code that a command may have."""
-    for line in block.splitlines():
-        command, _, code = line.partition("# exits ")
-        deployment.shell(command, codes=(0, int(code.split()[0])) if code else (0,))
+from upgrades.deployment import (
+    AFTERWARDS,
+    FOR_INBOX,
+    MISSING,
+    REPEATED,
+    TABLES,
+    WITH_CONNECTOR,
+    WITH_RELAY,
+    Deployment,
+)
 
 
 def test_tables_upgraded_from_the_previous_release_have_the_structure_of_new_ones(
@@ -69,7 +45,7 @@ def test_connector_and_inboxes_from_the_previous_release_work_after_upgrading(
     assert old.count("SELECT count(*) FROM inbox_job") > 0
     old.check_health()
 
-    follow(new, WITH_CONNECTOR + FOR_INBOX + AFTERWARDS)
+    new.follow(WITH_CONNECTOR + FOR_INBOX + AFTERWARDS)
     new.check_health()
     new.shell("outboxctl replay --since 2020-01-01T00:00:00Z --reason 'the inbox must know these ids'")
     with new.consuming():
@@ -86,7 +62,7 @@ def test_a_lost_slot_can_be_recovered_after_upgrading_from_the_previous_release(
 ) -> None:
     old.set_up(relay=False)
     old.write(100)
-    follow(new, WITH_CONNECTOR + FOR_INBOX)
+    new.follow(WITH_CONNECTOR + FOR_INBOX)
 
     new.shell("outboxctl connectors stop")
     new.write(100)
@@ -105,7 +81,7 @@ def test_a_relay_from_the_previous_release_works_after_upgrading(old: Deployment
     old.shell("outboxctl relay --until-empty")
     old.write(200)
 
-    follow(new, WITH_RELAY + FOR_INBOX)
+    new.follow(WITH_RELAY + FOR_INBOX)
     for writer in old, new:
         writer.write(200)
         new.shell("outboxctl relay --until-empty")

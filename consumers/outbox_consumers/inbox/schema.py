@@ -64,6 +64,11 @@ def steps(
         Step("table", f"{table}_member", _filled("create_member", table)),
         Step("table", f"{table}_attempt", _filled("create_attempt", table)),
         Step("table", f"{table}_group", _filled("create_group", table)),
+        Step(
+            "format",
+            f"of {table}_group",
+            _filled("upgrade_groups", table, group_name=sql.table_name(f"{table}_group")),
+        ),
         Step("table", f"{table}_position", _position_table(table)),
         *(
             Step("rights", f"of {role} on {table}", _filled("grant_inbox", table, role=sql.role(role)))

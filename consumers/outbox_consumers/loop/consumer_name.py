@@ -35,6 +35,7 @@ from outbox_consumers.loop.stored_groups import (
     groups_of,
     history_of,
     read_groups,
+    require_readable,
 )
 
 MERGED_SUFFIX: Final = " (merged)"  # marks a former name that was merged into a consumer that already existed
@@ -82,6 +83,8 @@ class ConsumerName:
     def find_obstacles(self, groups: Sequence[StoredGroup], topics: Collection[str] = ()) -> EventsByName:
         """Return the other names that keep this consumer from starting, each with the events in question."""
         new = self._first_handled(groups, topics)
+        if new:
+            require_readable(groups)
 
         # A consumer of several topics has each handler for all of them, but most types occur in only one.
         occurring = {pair for group in groups for pair, past in group.history.items() if past.has_events}

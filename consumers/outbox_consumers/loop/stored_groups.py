@@ -18,12 +18,15 @@ from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
 from outbox_connectors.connector.config_view import matches
+from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers import sql
+from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.inbox.claims import cursor_of, inbox_incomplete
 from outbox_consumers.loop.handled_events import TopicAndType
 from outbox_consumers.loop.position import Debt, Partition, Position
 from outbox_consumers.loop.saved_positions import GroupKey
 
+FORMAT: Final = 4  # of the JSON in a group's row and positions
 NOT_STARTED: Final = sys.maxsize  # the first offset of a handler that has not read a partition yet
 MAX_PATTERN_CHARACTERS: Final = 10_000
 MATCHING_SECONDS: Final = 3.0  # for all stored patterns of one consumer
@@ -88,6 +91,7 @@ class StoredGroup:
     ignored_types: frozenset[bytes]  # as of the last start
     owing: Mapping[Partition, Position]  # the positions that have debts
     matcher: PatternMatcher = field(default_factory=PatternMatcher, compare=False)
+    format: int = FORMAT  # if it is higher, only the group's key has been read
 
     @property
     def key(self) -> GroupKey:
@@ -138,8 +142,10 @@ class StoredGroup:
 
 
 def groups_of(consumer: str, groups: Iterable[StoredGroup]) -> list[StoredGroup]:
-    """Return the groups that belong to a consumer name."""
-    return [group for group in groups if group.consumer == consumer]
+    """Return the groups that belong to a consumer name. Raises the error of `require_readable`."""
+    own = [group for group in groups if group.consumer == consumer]
+    require_readable(own)
+    return own
 
 
 def history_of(groups: Iterable[StoredGroup]) -> History:
@@ -177,7 +183,7 @@ def read_groups(conn: psycopg.Connection[Any], table: str) -> list[StoredGroup]:
 
 def write_history(conn: psycopg.Connection[Any], table: str, consumer: str, history: History) -> None:
     """Store a consumer's history in the rows of all its groups. The caller must have locked them."""
-    values = {"consumer": consumer, "history": Jsonb(pack_history(history))}
+    values = {"consumer": consumer, "history": Jsonb(pack_history(history)), "format": FORMAT}
     cursor_of(conn).execute(sql.of(table)["write_history"], values)
 
 
@@ -229,7 +235,22 @@ def encoded(name: str) -> str:
     return quote(name, safe="*")
 
 
+def require_readable(groups: Iterable[StoredGroup]) -> None:
+    """Raise InboxUnusable if a later release has stored one of these groups in a new format."""
+    for group in groups:
+        if group.format > FORMAT:
+            raise InboxUnusable(
+                f"the inbox has the state of consumer {excerpt(group.consumer)} in format {group.format}, "
+                f"but this release reads only formats up to {FORMAT}",
+                remedy="upgrade outbox-pipeline",
+            )
+
+
 def _group_from(row: dict[str, Any]) -> StoredGroup:
+    if row["format"] > FORMAT:
+        row |= dict.fromkeys(("starts", "handlers", "unknown_types"), "{}")
+        row |= dict.fromkeys(("history", "handler_history", "owing"))
+
     for column in ("starts", "handlers", "history", "handler_history", "unknown_types", "owing"):
         row[column] = json.loads(row[column] or "null")
     row["starts"] = {

@@ -11,7 +11,7 @@ SELECT pg_advisory_xact_lock(hashtextextended(to_regclass(%(inbox)s)::oid::text,
 -- name: read_groups
 -- List the groups of all consumers. Other roles write them too, so malformed rows are left out.
 -- JSON is returned as text, so that a value which Python cannot parse affects only its own row.
-SELECT consumer, cluster_id, group_id, starts::text, topics, handlers::text, history::text, handler_history::text, former_names,
+SELECT consumer, cluster_id, group_id, starts::text, topics, handlers::text, history::text, handler_history::text, former_names, format,
        jsonb_path_query_array(handlers, '$.keyvalue() ? (@.value.awaited == true).key', silent => true) AS awaited_types,
        handlers -> '*' ->> 'path' IS NOT DISTINCT FROM %(webhooks)s AS sends_webhooks, unknown_types::text, ignored_types,
        (
@@ -242,4 +242,4 @@ UPDATE {worker} SET consumer = %(new)s WHERE consumer = %(old)s
 
 -- name: write_history
 -- Store the history of a consumer's handlers.
-UPDATE {group} SET handler_history = %(history)s, history = NULL WHERE consumer = %(consumer)s
+UPDATE {group} SET handler_history = %(history)s, history = NULL, format = %(format)s WHERE consumer = %(consumer)s

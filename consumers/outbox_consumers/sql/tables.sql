@@ -43,6 +43,7 @@ END $index$
 -- `outboxctl inbox rename` adds what a group takes over to both, and marks these types as awaited.
 -- `handler_history` has each handler that the consumer has had, and the offsets at which it started in each topic.
 -- `history` has the same in the format of earlier releases, until the consumer starts and converts it.
+-- `format` is the format number of the JSON in this row and in the group's positions. 3 stands for the earlier ones too.
 CREATE TABLE IF NOT EXISTS {group} (
     consumer text COLLATE "C" NOT NULL,
     cluster_id text NOT NULL,
@@ -56,6 +57,7 @@ CREATE TABLE IF NOT EXISTS {group} (
     topics text[] NOT NULL DEFAULT ARRAY[]::text[],
     history jsonb,
     handler_history jsonb,
+    format integer NOT NULL DEFAULT 3,
     PRIMARY KEY (consumer, cluster_id, group_id)
 )
 

@@ -22,7 +22,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: recover
-              image: outbox-pipeline:0.2.0  # or any image with the package
+              image: outbox-pipeline:0.3.0  # or any image with the package
               command:
                 - python
                 - -c

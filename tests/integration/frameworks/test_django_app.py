@@ -17,7 +17,7 @@ from psycopg.conninfo import conninfo_to_dict
 from fixtures.consumer import Bench
 from fixtures.provision import PROGRAM, NewSite, Site
 from fixtures.stack import Stack
-from support import pages
+from support import pages, previous_release
 
 CONSUMER = """
 from django.contrib.contenttypes.models import ContentType
@@ -128,6 +128,21 @@ def test_django_migrate_creates_the_outbox_table_after_it_is_added_to_the_settin
     project.configure({"DEFINITION": "outbox.yaml"})
     assert "No migrations to apply" in project.manage("migrate")
     assert project.one(tables) == ("outbox", "inbox")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("revision", previous_release.FORMATS.values())
+def test_migrate_check_notices_the_tables_of_an_earlier_release(
+    project: Project, tmp_path_factory: pytest.TempPathFactory, revision: str
+) -> None:
+    packages = previous_release.extract(tmp_path_factory.mktemp("previous"), revision)
+    old = {"PYTHONPATH": os.pathsep.join(map(str, packages)), "DJANGO_SETTINGS_MODULE": "settings"}
+    assert project.run(sys.executable, "-m", "django", "migrate", **old).returncode == 0
+
+    project.manage("migrate", "--check", code=1)
+    project.manage("migrate")
+    project.manage("migrate", "--check")
+    assert project.one("SELECT count(format) FROM inbox_group, inbox_position") == (0,)
 
 
 @pytest.mark.slow
