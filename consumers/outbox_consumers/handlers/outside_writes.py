@@ -1,6 +1,6 @@
 """Fail a handler that writes outside its transaction, through Django or SQLAlchemy.
 
-Such a write is repeated with every retry, or lost if nobody commits it. Neither library is imported here.
+Such a write is repeated with every retry, or lost if nobody commits it. Neither library is loaded here.
 Writes are recognised by the statement's text, so a SELECT that calls a writing function is not detected.
 """
 
@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache
+from importlib import import_module
 from typing import Any, Final, NoReturn
 from weakref import WeakSet
 
@@ -26,7 +27,7 @@ from outbox_consumers.handlers.transaction import HandlerTransaction
 log = logging.getLogger("outbox_consumers")
 
 _USE_ITS_SESSION: Final = (
-    "pass your sessionmaker or scoped session as sessions=, and use the session that the handler receives"
+    "write through the handler's first argument, which is your own session if the consumer has sessions="
 )
 
 
@@ -54,6 +55,14 @@ _thread: Final = threading.local()
 _watched_sessions: Final[WeakSet[Any]] = WeakSet()
 
 
+def install_hooks() -> None:
+    """Watch the libraries that the application has imported so far. The hooks are never removed."""
+    if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
+        _watch_django()
+    if "sqlalchemy" in sys.modules:
+        _watch_sqlalchemy()
+
+
 @contextmanager
 def watch_handler(
     event_type: str, transaction: HandlerTransaction, inbox_database: InboxDatabase
@@ -61,12 +70,9 @@ def watch_handler(
     """Refuse writes to the inbox's database outside `transaction` during the block, before they are sent.
 
     If `transaction` belongs to Django, writes to its other databases are refused too, because a router may
-    choose them unnoticed. The ORM hooks remain installed afterwards.
+    choose them unnoticed.
     """
-    _watch_django()
-    if "sqlalchemy.orm" in sys.modules:
-        _watch_sqlalchemy()
-
+    install_hooks()
     handler = _Handler(event_type, transaction, inbox_database)
     _running.add(handler)
     token = _current.set(handler)
@@ -84,18 +90,16 @@ def watch_handler(
 
 
 def _watch_django() -> None:
-    signals = sys.modules.get("django.db.backends.signals")
-    if signals is not None and sys.modules["django.conf"].settings.configured:
-        _watch_new(signals.connection_created)
-        _note_thread()
-        for connection in django_connections.of_this_thread():
-            _watch(connection)
+    _watch_new_connections()
+    _note_thread()
+    for connection in django_connections.of_this_thread():
+        _watch(connection)
 
 
 @cache
-def _watch_new(connection_created: Any) -> None:
-    connection_created.connect(_watch)
-    sys.modules["django.core.signals"].request_started.connect(_note_thread)
+def _watch_new_connections() -> None:
+    import_module("django.db.backends.signals").connection_created.connect(_watch)
+    import_module("django.core.signals").request_started.connect(_note_thread)
 
 
 def _note_thread(**_: object) -> None:
@@ -136,7 +140,7 @@ def _check_django_write(handler: _Handler, connection: Any) -> None:
     if connection.vendor == "postgresql" and handler.inbox_database.is_reached_by(connection.connection):
         handler.refuse(
             f"writes on Django's own connection {connection.alias!r}",
-            "pass sessions=django.db.connection instead of dsn=",
+            "give the consumer sessions=django.db.connection, or write through the handler's first argument",
         )
 
 
@@ -156,7 +160,9 @@ def _warn_of_thread(event_type: str) -> None:
 def _watch_sqlalchemy() -> None:
     sqlalchemy = sys.modules["sqlalchemy"]
     sqlalchemy.event.listen(sqlalchemy.engine.Engine, "before_cursor_execute", _check_statement)
-    sqlalchemy.event.listen(sqlalchemy.orm.Session, "after_transaction_create", _watch_session)
+    sqlalchemy.event.listen(
+        import_module("sqlalchemy.orm").Session, "after_transaction_create", _watch_session
+    )
 
 
 def _check_statement(connection: Any, cursor: object, statement: str, *_: object) -> None:

@@ -34,7 +34,7 @@ _ENDING: Final = re.compile(
 )
 _SETTING: Final = re.compile(r"\s*(?:set|lock)\b[^;]*;?\s*")
 _WRITING: Final = re.compile(
-    r"(?:^|[;()])\s*(?:insert|update|delete|merge|truncate|call|create|alter|drop)\s", re.IGNORECASE
+    r"(?:^|[;()])\s*(?:insert|update|delete|merge|truncate|call|do|create|alter|drop)\s", re.IGNORECASE
 )
 
 

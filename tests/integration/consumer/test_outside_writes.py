@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -48,6 +51,14 @@ def by_engine(dsn: str) -> Callable[..., Any]:
     return handle
 
 
+def by_code_block(dsn: str) -> Callable[..., Any]:
+    def handle(conn, event):
+        with sessions_of(dsn).begin() as session:
+            session.execute(text(f"DO $$ BEGIN {INSERT}; END $$"))
+
+    return handle
+
+
 def by_async_session(dsn: str) -> Callable[..., Any]:
     async def handle(conn, event):
         engine = create_async_engine(url_of(dsn, "asyncpg"), poolclass=NullPool)
@@ -67,7 +78,9 @@ def by_django(dsn: str) -> Callable[..., Any]:
     return handle
 
 
-WRITERS = pytest.mark.parametrize("writer", [by_session, by_engine, by_async_session, by_django])
+WRITERS = pytest.mark.parametrize(
+    "writer", [by_session, by_engine, by_code_block, by_async_session, by_django]
+)
 
 
 @pytest.fixture
@@ -149,3 +162,46 @@ def test_a_test_of_the_handler_reports_an_outside_write_too(bench, other, writer
         django_handlers.write(Event("Outside", {"n": 2}))
     assert isinstance(error, UsageError)
     assert bench.query("SELECT n FROM outcome") == [(2,)]
+
+
+# Each program loads no more of its library than it needs.
+ASYNC_DJANGO = """
+import django.conf, django.db
+from asgiref.sync import sync_to_async
+database = {key.upper(): value for key, value in psycopg.conninfo.conninfo_to_dict(DSN).items()}
+database |= {"ENGINE": "django.db.backends.postgresql", "NAME": database["DBNAME"]}
+django.conf.settings.configure(DATABASES={"default": database})
+async def write(conn, event):
+    await sync_to_async(lambda: django.db.connection.cursor().execute(INSERT))()
+"""
+SQLALCHEMY_CORE = """
+import sqlalchemy
+engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(DSN))
+def write(conn, event):
+    with engine.begin() as other:
+        other.exec_driver_sql(INSERT)
+"""
+PROGRAM = """
+import os, psycopg
+from outbox_consumers import Consumer, RetryStrategy
+DSN, TOPIC, INSERT = os.environ["BENCH_DSN"], os.environ["BENCH_TOPIC"], {insert!r}
+{handler}
+kafka = {{"bootstrap.servers": os.environ["BENCH_KAFKA"], "group.id": TOPIC}}
+app = Consumer("billing", kafka=kafka, topics=[TOPIC], dsn=DSN, retry=RetryStrategy(max_attempts=1))
+app.handler("Placed", on_failure="dead_letter")(write)
+app.run()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("handler", [ASYNC_DJANGO, SQLALCHEMY_CORE], ids=["Django", "SQLAlchemy Core"])
+def test_the_first_write_of_a_new_process_is_refused(bench, other, handler):
+    bench.send_many(1)
+    command = [sys.executable, "-c", PROGRAM.format(insert=INSERT, handler=handler)]
+    with subprocess.Popen(command, env=os.environ | bench.environ) as process:
+        try:
+            until(lambda: bench.query("SELECT FROM inbox"))
+        finally:
+            process.kill()
+    assert bench.query("TABLE outcome") == []
+    assert bench.query("SELECT error ~ 'outside the transaction' FROM inbox_dead_letter") == [(True,)]

@@ -21,6 +21,7 @@ from outbox_connectors.shared.clients.drivers import Rows, sqlstate_of
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.errors import NoConnection, Unreachable, UsageError
+from outbox_consumers.handlers import outside_writes
 from outbox_consumers.handlers.database import BookkeepingConnection, ComputedDsn, Dsn, secret_of
 from outbox_consumers.handlers.executor import Call, Executor, run_blocking
 from outbox_consumers.handlers.orm.base import Orm
@@ -112,6 +113,7 @@ def handler_transactions(
     ORM transactions use at most `pool.size` connections. If `own.database` has a label when a transaction is
     created, the label becomes its application_name.
     """
+    outside_writes.install_hooks()  # before other threads open connections that handlers will share
     if orm is None:
         yield psycopg_transactions(own.database, pool)
         return
