@@ -79,11 +79,8 @@ def copy_refusal(endpoints: Sequence[str]) -> Refused:
     return Refused(
         f"no webhooks are sent to {some_of(endpoints)}, because this database is a copy of the one in which "
         "these endpoints were added",
-        choices=[
-            "if it replaces that database, after a move, restore or major upgrade, run outboxctl inbox init "
-            "with --webhooks --moved",
-            "if it is a copy for staging, remove these endpoints with outboxctl webhooks remove",
-        ],
+        remedy="if it replaces that database, after a move, restore or major upgrade, run outboxctl inbox "
+        "init --moved. If it is a copy for staging, remove these endpoints with outboxctl webhooks remove",
     )
 
 

@@ -122,9 +122,12 @@ def _confirm(invocation: Invocation, plan: RewindPlan, forgotten: int) -> None:
     if left := plan.left_by_earlier_handler:
         _require_choice(
             invocation,
-            f"{left.total():,} {_listed(left)} events would be skipped, although an earlier handler may have "
-            "applied them and not this one",
-            ["to give them to this handler, add --forget for each of these types", "to skip them, add --yes"],
+            f"{left.total():,} {_listed(left)} events would be skipped, and the inbox cannot tell whether "
+            "this handler or an earlier one has applied them",
+            [
+                "if this handler has applied none of them and needs them, add --forget for each type",
+                "if it has, for example in an earlier backfill, or does not need them, add --yes",
+            ],
         )
     if plan.from_before_start and plan.receivers > 1 and not request.only:
         _require_choice(

@@ -44,7 +44,7 @@ def _read_value_file(reference: str, option: str) -> str:
         raise UsageError(f"cannot be read: {error.strerror}", where=f"{option} {reference}") from None
 
     if not content.strip() or len(content) > _MAX_FILE_BYTES:
-        problem = "is too large" if content.strip() else "is empty"
+        problem = f"has more than {_MAX_FILE_BYTES:,} bytes" if content.strip() else "is empty"
         raise UsageError(problem, where=f"{option} {reference}", remedy="put only the value in the file")
     try:
         return content.decode("utf-8-sig").strip()

@@ -142,6 +142,8 @@ def pause(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
 def resume(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Resume sending to an endpoint. Pending deliveries are attempted immediately."""
     with _open_endpoints(dsn, table, dry_run) as endpoints:
+        if any((row["name"], row["state"]) == (name, COPIED) for row in endpoints.status()):
+            raise webhook_tables.copy_refusal([name])
         waiting = _read_backlog(endpoints, name)["waiting"]
         endpoints.resume(name)
     return _changed(name, f"resume, with {waiting:,} waiting", dry_run, waiting=waiting)

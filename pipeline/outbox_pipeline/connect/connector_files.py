@@ -195,7 +195,10 @@ def _read_text(path: Path) -> str:
         raise UsageError("is not UTF-8 text", where=_source(path)) from error
 
     if len(text) > _MAX_CHARACTERS:
-        raise UsageError("is too large for the configuration of a connector", where=_source(path))
+        problem = (
+            f"is too large for a connector's configuration, which may have {_MAX_CHARACTERS:,} characters"
+        )
+        raise UsageError(problem, where=_source(path))
     if not text.strip():
         raise UsageError("is empty", where=_source(path))
     return text.removeprefix("\N{BYTE ORDER MARK}")

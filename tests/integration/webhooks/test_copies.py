@@ -53,7 +53,8 @@ def test_a_copy_sends_only_to_endpoints_that_were_added_in_it(copy: Hooks, caplo
 
 def test_a_database_that_has_moved_sends_the_waiting_webhooks(copy: Hooks) -> None:
     init(copy, "--moved", "--dry-run")
-    assert copy.status()["state"] == "copied"
+    resume = ["webhooks", "resume", "acme", "--dsn", from_file(copy.dsn)]
+    assert (run_outboxctl(resume, ()).code, copy.status()["state"]) == (7, "copied")
 
     init(copy, "--moved")
     copy.deliver()
