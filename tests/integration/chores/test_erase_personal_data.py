@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 from collections.abc import Iterator
 from typing import Final
@@ -172,9 +173,14 @@ def test_erasure_guide_removes_personal_data_from_inbox_and_webhook_tables(
     hooks.conn.execute("ANALYZE")
 
     hooks.conn.execute(DELETE_LOG.encode())
-    with_dsn = "".join(f"{line} --dsn @{untouched.folder}/dsn\n" for line in DISCARD.splitlines())
     (untouched.folder / "dsn").write_text(bench.dsn)
-    follow(untouched, with_dsn)
+    *discards, listing = (
+        f"{line.replace('shop.event.customer', bench.topic)} --dsn @{untouched.folder}/dsn"
+        for line in DISCARD.splitlines()
+    )
+    follow(untouched, "\n".join(discards))
+    (webhook,) = json.loads(follow(untouched, f"{listing} --json"))
+    follow(untouched, f"{listing.replace('list', 'discard', 1)} --id {webhook['event_id']} --yes")
     hooks.conn.execute(DELETE_JOBS.encode())
 
     assert tables_with(bench.database, ERASED) == set()

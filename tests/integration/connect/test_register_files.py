@@ -201,5 +201,6 @@ def test_register_does_not_start_a_connector_that_its_file_has_halted(
 
     # Only Strimzi's state applies to a connector that exists.
     existing.client.resume(name)
+    until(lambda: existing.sql("SELECT FROM pg_publication"), "the task's start")
     existing.run(*REGISTER, "--force", "--file", "c.json")
     assert (existing.client.status(name).state == state) == (form == "strimzi")

@@ -369,7 +369,7 @@ def test_merging_consumers_is_refused_if_a_handler_would_get_events_from_before_
     if choice == "catch up":
         shop.run(shipping)
     else:
-        shop.command(shop.build(mail), "rewind billing:app --to 2020-01-01")
+        shop.command(shop.build(mail), "rewind billing:app --to 2020-01-01 --yes")
     shop.command(shop.build(merged), step)
     shop.finish(merged, without=old if choice == "catch up" else ())
     assert unapplied <= shop.effects().keys()

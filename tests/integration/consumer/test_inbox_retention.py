@@ -135,7 +135,7 @@ def test_inbox_maintain_creates_future_partitions_and_drops_expired_ones(
     assert (done["pruned"], done["window_seconds"]) == (1, 7 * 86_400)  # retention, segment, margin
     assert bench.query("SELECT count(*) FROM inbox WHERE consumer = 'billing'") == [(2,)]
     assert bench.query(shipping) == recent
-    assert bench.query("SELECT action FROM inbox_journal") == [("dropped",)]
+    assert bench.query("SELECT action FROM inbox_journal") == [("dropped",)] * 2  # the day, and the random id
     again = json.loads(outboxctl(capsys, "inbox", "maintain", app_module, "--json"))
     assert (again["dropped"], again["created"], again["pruned"]) == ([], [], 0)
 
@@ -390,7 +390,7 @@ def test_missing_inbox_columns_are_reported_and_added_by_an_upgrade(
         conn.execute(
             "ALTER TABLE inbox DROP discarded_at; ALTER TABLE inbox_group DROP unknown_types,"
             " DROP ignored_types, DROP handlers, DROP former_names,"
-            " DROP topics, DROP history, DROP handler_history"
+            " DROP topics, DROP history, DROP handler_history, DROP format"
         )
 
         refusal = outboxctl(capsys, "inbox", "status", *dsn, code=1)
