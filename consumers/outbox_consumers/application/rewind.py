@@ -52,6 +52,11 @@ class RewindRequest:
     forgotten: frozenset[bytes] = frozenset()  # types whose applied events are to be applied again
     only: frozenset[bytes] = frozenset()  # if not empty, no other types but `forgotten` are delivered
 
+    @property
+    def limited_to(self) -> frozenset[bytes]:
+        """The types that are delivered. Empty if all are."""
+        return self.only | self.forgotten if self.only else frozenset()
+
     def delivers(self, event_type: bytes | None) -> bool:
         return not self.only or event_type in self.only or event_type in self.forgotten
 
@@ -74,7 +79,7 @@ class RewindPlan:
     request: RewindRequest
     moves: Sequence[OffsetMove]
     new: Counter[str]  # by type: events that are not in the inbox, and will be handled
-    from_before_start: Counter[str]  # those of them that are older than their handler
+    from_before_start: set[str]  # the types of those that are older than their handler
     receivers: int  # the number of handlers that get events which the group has passed
     left_by_earlier_handler: Counter[bytes]  # by type: known events that a new handler would not get
     known: int  # events that are in the inbox
@@ -101,8 +106,9 @@ def plan_rewind(
     if not topics.offsets:
         raise MissingTopic(f"no topic matches {', '.join(consumer.topics)}", where=str(topics.listing.where))
     topics.refuse_members(topics.group)
-    current = _read_current_offsets(consumer, topics, conn)
-    if request.only and _read_starts(consumer, topics, conn) is None:
+    group_starts = _read_starts(consumer, topics, conn)
+    current = _read_current_offsets(consumer, topics, conn, group_starts)
+    if request.only and group_starts is None:
         raise Failed(
             f"a rewind of some types needs saved positions, and group {topics.group} has none in this inbox",
             remedy="start the consumer once, stop it, and run this again",
@@ -130,7 +136,7 @@ def plan_rewind(
         request,
         moves,
         Counter(map(type_text, tally.new.values())),
-        Counter(map(type_text, tally.from_before_start.values())),
+        set(map(type_text, tally.from_before_start)),
         len(tally.receivers),
         _left_by_earlier_handlers(request, starts, tally),
         len(tally.known),
@@ -167,7 +173,7 @@ def rewind(
     targets = {(move.topic, move.partition): move.target for move in plan.moves}
     saved = SavedPositions(consumer.table, topics.key_of(consumer.name))
     request = plan.request
-    only = {stored_name(event_type) for event_type in request.only and request.only | request.forgotten}
+    only = set(map(stored_name, request.limited_to))
     with conn.transaction():
         forgotten = forget(consumer, conn, plan)
         unknown_types.remove_rewound(
@@ -234,9 +240,11 @@ def _read_starts(
 
 
 def _read_current_offsets(
-    consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any]
+    consumer: Consumer,
+    topics: ConsumerTopics,
+    conn: psycopg.Connection[Any],
+    starts: Mapping[str, Any] | None,
 ) -> dict[Partition, int]:
-    starts = _read_starts(consumer, topics, conn)
     if starts is None and all(committed.offset < 0 for committed in topics.read_committed().values()):
         raise Failed(
             f"group {topics.group} has never read these topics, so there is nothing to rewind",
@@ -296,7 +304,7 @@ class _EventTally:
         starts: HandlerStarts,
     ) -> None:
         self.new: dict[bytes, bytes | None] = {}  # id: type
-        self.from_before_start: dict[bytes, bytes | None] = {}
+        self.from_before_start: set[bytes | None] = set()  # types
         self.receivers: set[bytes | None] = set()  # the types of which passed events reach a handler
         self.skipped: defaultdict[tuple[str, bytes], set[bytes]] = defaultdict(set)  # ids by topic and type
         self.known: set[bytes] = set()
@@ -312,7 +320,6 @@ class _EventTally:
         self._conn = conn
         self._inbox = Inbox(consumer.name, consumer.table)
         self._request = request
-        self._moment = request.moment
         self._current = current
         self._starts = starts
         self._now = datetime.now(UTC)
@@ -364,7 +371,7 @@ class _EventTally:
             self.receivers.add(event.raw_type)
             start = self._starts.find(partition, event.raw_type)
             if event.raw_type in self._consumer._routes.by_type and (start is None or offset < start):
-                self.from_before_start[event._packed_id] = event.raw_type
+                self.from_before_start.add(event.raw_type)
 
     def _add_waiting(self, event: Event, *, can_be_read_again: bool) -> None:
         """Keep a parked event or a job from being applied before an older event of its key.
@@ -396,7 +403,7 @@ class _EventTally:
         chosen = [event for event in events if event.raw_type in self._request.forgotten]
         chosen = [event for event in chosen if not self._may_be_renewed(event)]
         ids = [event.id for event in chosen]
-        values = {"consumer": self._consumer.name, "ids": ids, "moment": self._moment}
+        values = {"consumer": self._consumer.name, "ids": ids, "moment": self._request.moment}
         earlier = cursor_of(self._conn).execute(sql.of(self._consumer.table)["seen_before"], values)
         return {event._packed_id for event in chosen}.difference(row[0] for row in earlier)
 
@@ -407,7 +414,7 @@ class _EventTally:
         """
         if event.id.version == 7 or event.occurred_at is None:
             return False
-        return event.occurred_at.timestamp() < self._moment.timestamp()
+        return event.occurred_at.timestamp() < self._request.moment.timestamp()
 
     def _may_have_expired(self, event: Event) -> bool:
         """Return whether a non-UUIDv7 id may have been removed from the inbox.

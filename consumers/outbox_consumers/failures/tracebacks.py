@@ -39,9 +39,9 @@ def _trace_to_show(error: BaseException) -> TracebackType | None:
             trace = trace.tb_next
         else:
             return trace
-    return (
-        None if isinstance(error, Reject | OutboxError) and error.__cause__ is None else error.__traceback__
-    )
+    if isinstance(error, Reject | OutboxError) and error.__cause__ is None:
+        return None
+    return error.__traceback__
 
 
 def stored_traceback(error: BaseException) -> str | None:

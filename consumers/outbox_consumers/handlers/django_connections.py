@@ -7,12 +7,16 @@ from contextlib import suppress
 from typing import Any
 
 
+def is_set_up() -> bool:
+    """Return whether the application has configured Django and imported its ORM."""
+    return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
+
+
 def of_this_thread() -> list[Any]:
     """Return the connections that this thread has used, if Django is set up."""
-    db = sys.modules.get("django.db")
-    if db is None or not sys.modules["django.conf"].settings.configured:
+    if not is_set_up():
         return []
-    return list(db.connections.all(initialized_only=True))
+    return list(sys.modules["django.db"].connections.all(initialized_only=True))
 
 
 def reset_queries() -> None:

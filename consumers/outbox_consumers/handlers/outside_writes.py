@@ -57,7 +57,7 @@ _watched_sessions: Final[WeakSet[Any]] = WeakSet()
 
 def install_hooks() -> None:
     """Watch the libraries that the application has imported so far. The hooks are never removed."""
-    if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
+    if django_connections.is_set_up():
         _watch_django()
     if "sqlalchemy" in sys.modules:
         _watch_sqlalchemy()

@@ -142,9 +142,10 @@ def pause(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
 def resume(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Resume sending to an endpoint. Pending deliveries are attempted immediately."""
     with _open_endpoints(dsn, table, dry_run) as endpoints:
-        if any((row["name"], row["state"]) == (name, COPIED) for row in endpoints.status()):
+        rows = _read_status(endpoints, name)
+        if any(row["state"] == COPIED for row in rows):
             raise webhook_tables.copy_refusal([name])
-        waiting = _read_backlog(endpoints, name)["waiting"]
+        waiting = _backlog_in(rows)["waiting"]
         endpoints.resume(name)
     return _changed(name, f"resume, with {waiting:,} waiting", dry_run, waiting=waiting)
 
@@ -190,7 +191,7 @@ def remove(
 ) -> CommandResult:
     """Delete an endpoint. Its pending deliveries and dead letters are deleted too."""
     with _open_endpoints(dsn, table) as endpoints:
-        backlog = _read_backlog(endpoints, name)
+        backlog = _backlog_in(_read_status(endpoints, name))
     change = f"remove, with {backlog['waiting']:,} waiting and {backlog['dead']:,} dead deliveries"
     if not dry_run:
         invocation.confirm(f"{name}: {change}?", "webhooks remove", yes=yes)
@@ -268,9 +269,12 @@ def _open_endpoints(dsn: str, table: str, dry_run: bool = False) -> Iterator[End
         yield Endpoints(conn, table)
 
 
-def _read_backlog(endpoints: Endpoints, name: str) -> dict[str, int]:
+def _read_status(endpoints: Endpoints, name: str) -> list[dict[str, Any]]:
     endpoints.get(name)
-    rows = [row for row in endpoints.status() if row["name"] == name]
+    return [row for row in endpoints.status() if row["name"] == name]
+
+
+def _backlog_in(rows: list[dict[str, Any]]) -> dict[str, int]:
     return {column: sum(row[column] for row in rows) for column in ("waiting", "dead")}
 
 

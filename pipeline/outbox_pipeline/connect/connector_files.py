@@ -36,13 +36,8 @@ _WITHOUT_PLACEHOLDERS: Final = (
 )
 _STATES: Final = ("RUNNING", "STOPPED", "PAUSED")
 _STATE_KEYS: Final = ("initial_state", "spec.state", "spec.pause")
-_USED_KEYS: Final = (
-    "name",
-    "config",
-    *_STATE_KEYS,
-    "tasks",
-    "type",
-)  # Connect adds the last two to its answers
+# Connect adds "tasks" and "type" to its answers.
+_USED_KEYS: Final = ("name", "config", *_STATE_KEYS, "tasks", "type")
 
 
 @dataclass(frozen=True, slots=True)

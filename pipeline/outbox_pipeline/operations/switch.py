@@ -101,9 +101,11 @@ def move_to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> 
     relay_objects.add_history(pipeline)
     with pipeline.hold_lock():
         shard_layout.refuse_other(conn, definition)  # a reshard may have held the lock
-        moved = 0 if delivered_until is None else _archive_until(pipeline, delivered_until)
         if delivered_until is None:
             _refuse_older_rows(pipeline)
+            moved = 0
+        else:
+            moved = _archive_until(pipeline, delivered_until)
         swept, read_until = _archive_while_connector_runs(pipeline)
         moved += swept
         on_progress(f"{moved:,} delivered, superseded or written-off rows moved to the history table")
