@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from psycopg.sql import quote
-
 from outbox_connectors.shared.clients.migration_script import script, when, when_missing
 from outbox_consumers import sql
 from outbox_consumers.inbox import job_tables, schema
@@ -42,5 +40,5 @@ def _guarded(table: str, step: schema.Step) -> str:
     if step.kind in schema.RELATIONS:
         return when_missing(schema.relation(table, step), statement)
     if step.kind == "function":
-        return when(f"to_regprocedure({quote(job_tables.function_signature(table))}) IS NULL", statement)
+        return when(job_tables.function_is_outdated(table), statement)
     return statement

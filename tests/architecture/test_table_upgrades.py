@@ -1,7 +1,8 @@
 """Since the previous release, our tables, indexes and functions have changed only in ways that are upgraded.
 
-An upgrade creates missing objects and adds the columns below `table_upgrades.MARKER`. It changes nothing
-else, so an index or a function that has to change needs a new name. tests/upgrades runs the upgrade itself.
+An upgrade creates missing objects and adds the columns below `table_upgrades.MARKER`. It also replaces the
+function that finishes a job. Any other index or function that has to change needs a new name. tests/upgrades
+runs the upgrade itself.
 """
 
 from __future__ import annotations
@@ -62,6 +63,7 @@ CURRENT = read_definitions(REPOSITORY / root for root in previous_release.SOURCE
 def test_every_schema_change_since_an_earlier_format_has_a_migration(tmp_path: Path, revision: str) -> None:
     previous = read_definitions(previous_release.extract(tmp_path, revision))
     assert "pipeline/gap_create" in previous
+    previous.pop("consumers/durable_create_finish_job", None)
 
     changes = {
         name: changes_without_upgrade(previous[name], CURRENT[name]) for name in previous.keys() & CURRENT
@@ -74,7 +76,7 @@ def test_a_change_to_the_tables_comes_with_a_django_migration() -> None:
     migrations = REPOSITORY / "pipeline/outbox_pipeline/frameworks/django/migrations"
     lines = [line for name in sorted(CURRENT) for line in lines_of(CURRENT[name])]
     digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()[:12]
-    assert (max(file.stem for file in migrations.glob("0*.py")), digest) == ("0003_format_4", "fa1ae8717d29")
+    assert (max(file.stem for file in migrations.glob("0*.py")), digest) == ("0004_timers", "36179b236678")
 
 
 def test_schema_upgrades_cover_every_added_column() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -26,7 +26,7 @@ from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.job_application import JobApplication, retention_seconds
 from outbox_consumers.durable.job_trial import QueuedJobsTrial
-from outbox_consumers.durable.jobs import Count, Job, JobWriter, missing, states
+from outbox_consumers.durable.jobs import Count, Job, JobWriter, missing, not_a_uuid, require_moment, states
 from outbox_consumers.durable.lease import Lease
 from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.durable.worker import JobWorker
@@ -52,12 +52,20 @@ from outbox_consumers.handlers.routes import (
 )
 from outbox_consumers.handlers.settings import Policies, Timeouts, stall_limit
 from outbox_consumers.inbox import job_tables
-from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claim_steps, cursor_of, give_back_statement
+from outbox_consumers.inbox.claims import (
+    DEFAULT_TABLE,
+    OnStale,
+    OwnStatements,
+    claim_steps,
+    cursor_of,
+    give_back_statement,
+)
 from outbox_consumers.loop.maintenance import IdRetention
 from outbox_consumers.loop.offsets import Start
 from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
+T = TypeVar("T")
 H = TypeVar("H", bound=Handler | AsyncHandler)
 
 
@@ -87,7 +95,7 @@ class DurableInbox(JobApplication):
     :param concurrency: How many handlers each worker runs at once.
     :param lease: A worker that has not renewed its lease for this many seconds is considered dead: its
         session is terminated and its jobs become available to other workers.
-    :param retention: How long finished jobs stay in the table.
+    :param retention: How long finished and cancelled jobs stay in the table, for `outboxctl trace`.
     :param notify: Whether `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain
         a NOTIFY, so on a busy database False may be better. A job then waits up to a second before a worker
         finds it.
@@ -315,6 +323,38 @@ class DurableInbox(JobApplication):
         )
         return await run_async(transaction, self._put_steps(transaction, jobs))
 
+    def cancel(self, conn: ConnectionOrSession, id: UUID, *, allow_autocommit: bool = False) -> bool:
+        """Remove a job that has not started, in the caller's transaction, and return whether it was removed.
+
+        A job is either cancelled or run, never both. The result is False if a worker has taken the job, if an
+        attempt has failed, or if there is no such job. The id remains used, so a job that replaces this one
+        needs another id. The later jobs with its key may have to wait until the caller's transaction ends.
+
+        :param id: The `id` that was passed to `put`, or the id of an event from Kafka.
+
+        See `put` for the other parameters.
+        """
+        transaction = join_transaction(
+            conn, "cancel()", allow_autocommit=allow_autocommit, expect_commit=True
+        )
+        return run(transaction, self._cancel_steps(transaction, id))
+
+    @must_be_awaited
+    async def cancel_async(
+        self, conn: AsyncConnectionOrSession, id: UUID, *, allow_autocommit: bool = False
+    ) -> bool:
+        """Asynchronous version of `cancel`, for an asynchronous connection or session."""
+        transaction = await join_transaction_async(
+            conn, "cancel_async()", allow_autocommit=allow_autocommit, expect_commit=True
+        )
+        return await run_async(transaction, self._cancel_steps(transaction, id))
+
+    def _cancel_steps(self, transaction: Joined, job_id: object) -> Steps[bool]:
+        if not isinstance(job_id, UUID):
+            raise not_a_uuid(job_id)
+        steps = self._writer.cancel_steps(job_id, keep=bool(self._retention))
+        return _in_own_transaction(steps) if transaction.autocommit else steps
+
     def _put_steps(self, transaction: Joined, jobs: Sequence[Job]) -> Steps[int]:
         steps = self._add_steps(transaction, [(job, job.event()) for job in jobs])
         has_claims = any(job.id is not None for job in jobs)  # or else there is only one statement
@@ -353,6 +393,7 @@ class DurableInbox(JobApplication):
             if job_tables.missing(conn, self.table):
                 raise missing(self.table, "worker")
             job_tables.require_function(conn, self.table)
+            run(OwnStatements(conn), job_tables.require_trigger_steps(self.table))
 
     def _new_worker(self, name: str, kill: bool) -> JobWorker:
         lease = Lease(self._lease, self._grace, kill)
@@ -371,27 +412,43 @@ class DurableInbox(JobApplication):
         return JobWorker(name, settings, self._routes, self.counters, self._now)
 
     def test(
-        self, jobs: Iterable[Job | Event | OutboxEvent] | None = None, conn: ConnectionOrSession | None = None
+        self,
+        jobs: Iterable[Job | Event | OutboxEvent] | None = None,
+        conn: ConnectionOrSession | None = None,
+        *,
+        now: datetime | None = None,
     ) -> Result:
         """Run jobs through the handlers in a test's transaction, without workers, commits or retries.
 
-        Without `jobs`, it runs the queued jobs that are due, in the order in which they were added, and
-        removes them from the queue. Jobs that their handlers add are left for the next call. See
-        `Consumer.test` for `conn` and the result.
+        Without `jobs`, it runs the queued jobs that are due, and each key's jobs run in the same order as in
+        a worker. A job that a worker would try again stays in the queue, and the later jobs with its key are
+        counted as `parked`. Jobs that the handlers add are left for the next call.
+
+        :param jobs: Jobs or events to run instead of the queued jobs.
+        :param now: Run what is due at this time, with a time zone. The handlers' clock is not changed. If
+            you pass `jobs` without `now`, their `run_at` is ignored.
+
+        See `Consumer.test` for `conn` and the result.
         """
-        return self._trial(queued=jobs is None).run(conn, _events_of(jobs or ()))
+        return self._trial(jobs is None, now).run(conn, _due_events(jobs, now))
 
     async def test_async(
         self,
         jobs: Iterable[Job | Event | OutboxEvent] | None = None,
         session: AsyncConnectionOrSession | None = None,
+        *,
+        now: datetime | None = None,
     ) -> Result:
-        """Asynchronous version of `test`. Uses the test's AsyncSession and event loop."""
-        return await self._trial(queued=jobs is None).run_async(session, _events_of(jobs or ()))
+        """Asynchronous version of `test`. Handlers run in the test's event loop.
 
-    def _trial(self, *, queued: bool) -> Trial:
-        if queued:
-            return QueuedJobsTrial(self._routes, self.name, self.table, self._orm, self._layout)
+        :param session: The test's AsyncSession.
+        """
+        return await self._trial(jobs is None, now).run_async(session, _due_events(jobs, now))
+
+    def _trial(self, is_of_queue: bool, now: datetime | None) -> Trial:
+        require_moment("now", now)
+        if is_of_queue:
+            return QueuedJobsTrial(self._routes, self.name, self.table, self._orm, self._layout, now)
         return Trial(self._routes, self.name, self.table, self._orm)
 
     # -- Administration --------------------------------------------------------------------------------
@@ -442,7 +499,20 @@ class DurableInbox(JobApplication):
         return count.rowcount
 
 
-def _events_of(jobs: Iterable[Job | Event | OutboxEvent]) -> list[Event | OutboxEvent]:
+def _due_events(
+    jobs: Iterable[Job | Event | OutboxEvent] | None, now: datetime | None
+) -> list[Event | OutboxEvent]:
+    if jobs is None:
+        return []
+    if hasattr(jobs, "commit"):
+        raise UsageError("the first argument must be a list of jobs", remedy="pass the connection by name")
+    if now is not None:
+        present = min(now, datetime.now(UTC))
+
+        def joins_at(job: object) -> datetime:
+            return max(present, job.run_at) if isinstance(job, Job) and job.run_at else present
+
+        jobs = sorted((job for job in jobs if joins_at(job) <= now), key=joins_at)
     return [job.event() if isinstance(job, Job) else job for job in jobs]
 
 
@@ -450,13 +520,13 @@ def _key_text(key: str | int | UUID) -> str:
     return str(key) if isinstance(key, int | UUID) else key
 
 
-def _in_own_transaction(steps: Steps[int]) -> Steps[int]:
+def _in_own_transaction(steps: Steps[T]) -> Steps[T]:
     try:
         yield "BEGIN", {}
-        count = yield from steps
+        result = yield from steps
     except BaseException:
         with suppress(Exception):
             yield "ROLLBACK", {}
         raise
     yield "COMMIT", {}
-    return count
+    return result

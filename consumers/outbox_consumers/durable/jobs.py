@@ -31,7 +31,7 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import NO_FAILURES, event_of, row
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
-from outbox_consumers.inbox.key_order import queue_of
+from outbox_consumers.inbox.key_order import KeyQueues, queue_of
 from outbox_consumers.inbox.sampling import WHOLE_TABLE, BlockSample
 from outbox_consumers.records.record_layout import RecordLayout
 
@@ -45,9 +45,11 @@ class Job:
     :param type: Selects the handler.
     :param data: The payload.
     :param key: Jobs with the same non-empty key run one at a time, in the order in which they were added.
-    :param id: A second job with the same id is ignored. None disables deduplication.
+        That includes the jobs that come from Kafka.
+    :param id: A second job with the same id is ignored, and `cancel` finds the job by it.
     :param priority: Higher priorities run first. At equal priority, older jobs run first.
-    :param run_at: The earliest time to run the job, with a time zone.
+    :param run_at: The earliest time to run the job, with a time zone. Until then, it delays no other job. It
+        then joins the end of its key's queue.
     :param headers: The handler's `event.headers`.
     :param version: The payload's version.
     """
@@ -67,16 +69,12 @@ class Job:
         if not isinstance(self.key, str):
             raise UsageError(f"key={self.key!r} is not a string", remedy="pass str(...)")
         if not isinstance(self.id, UUID | None):
-            raise UsageError(f"id={self.id!r} is not a UUID", remedy="pass uuid.UUID(...)")
+            raise not_a_uuid(self.id)
         if self.id is not None and not self.id.int:
             raise UsageError("id must not be the nil UUID", remedy="pass a unique id, or omit it")
         if self.priority not in PRIORITIES:
             raise UsageError(f"priority={self.priority} is not between -32768 and 32767")
-        if self.run_at is not None and self.run_at.tzinfo is None:
-            raise UsageError(
-                f"run_at={self.run_at} has no time zone",
-                remedy="pass an aware datetime, for example datetime.now(UTC)",
-            )
+        require_moment("run_at", self.run_at)
 
     def event(self) -> Event:
         """Return the event that the handler will get. Raises UsageError for data that is not JSON."""
@@ -140,6 +138,20 @@ def leased_job(row: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
     )
 
 
+def not_a_uuid(job_id: object) -> UsageError:
+    """Return the error for a job's id of the wrong type."""
+    return UsageError(f"id is a {type(job_id).__name__}, not a UUID", remedy="pass uuid.UUID(...)")
+
+
+def require_moment(name: str, value: object) -> None:
+    """Raise UsageError unless an argument is None or a datetime with a time zone."""
+    remedy = "pass an aware datetime, for example datetime.now(UTC) + timedelta(minutes=30)"
+    if not isinstance(value, datetime | None):
+        raise UsageError(f"{name} is a {type(value).__name__}, not a datetime", remedy=remedy)
+    if value is not None and value.tzinfo is None:
+        raise UsageError(f"{name}={value} has no time zone", remedy=remedy)
+
+
 class JobWriter:
     """Adds jobs to one consumer's queue, in the caller's transaction."""
 
@@ -166,6 +178,15 @@ class JobWriter:
                 sql.of(self._table)["durable_enqueue"],
                 columns(transaction, self._consumer, events, jobs) | notification,
             )
+        except Exception as error:
+            if sqlstate_of(error) == errors.UndefinedTable.sqlstate:
+                raise missing(self._table) from None
+            raise
+
+    def cancel_steps(self, job_id: UUID, *, keep: bool) -> Steps[bool]:
+        """Cancel a job that has not started. Raises InboxUnusable if the job table is missing."""
+        try:
+            return (yield from KeyQueues(self._consumer, self._table).cancel_steps(job_id, keep=keep))
         except Exception as error:
             if sqlstate_of(error) == errors.UndefinedTable.sqlstate:
                 raise missing(self._table) from None

@@ -8,7 +8,7 @@ States of a job:
 
     new        has a key, and is not yet placed in that key's queue
     waiting    behind an earlier job with the same key
-    later      not due yet
+    later      not due yet: a timer, or a job that waits for a retry
     ready      may be taken
     leased     taken by a worker
     done       succeeded
@@ -29,7 +29,7 @@ from outbox_consumers.durable.jobs import LeasedJob, leased_job
 from outbox_consumers.failures.dead_letter import storable
 from outbox_consumers.handlers.database import require_commit
 from outbox_consumers.inbox.claims import OwnStatements, Statements, cursor_of
-from outbox_consumers.inbox.key_order import ACTIVATE_AT_ONCE, KeyQueues, execute_together
+from outbox_consumers.inbox.key_order import ACTIVATE_AT_ONCE, KeyQueues, execute_together, in_turns
 from outbox_consumers.records.record_layout import RecordLayout
 
 PURGE_AT_ONCE: Final = 1000
@@ -59,13 +59,11 @@ class JobQueue(KeyQueues):
     def take(self, conn: psycopg.Connection[Any], worker: int, limit: int) -> list[LeasedJob]:
         """Lease and return up to `limit` jobs, highest priority first.
 
-        An unregistered worker gets no jobs. Before leasing, this method sorts new jobs into their queues and
-        marks due jobs as ready. It begins and commits its own transaction, so `conn` must be in autocommit
-        mode. It takes two round trips if there are no new jobs.
+        An unregistered worker gets no jobs. Before leasing, this method sorts due timers and new jobs into
+        their queues, and marks due jobs as ready. It begins and commits its own transaction, so `conn` must
+        be in autocommit mode. It takes two round trips if there is nothing to sort.
         """
-        cursor = execute_together(conn, ["BEGIN", self._read_new_statement(conn)])
-        cursor.nextset()
-        preparing = self._lock_and_plan(conn, cursor.fetchall())
+        preparing = self._lock_and_plan(conn, self._begin_and_read_new(conn))
         preparing.append(self._bound(conn, "durable_make_due_ready", limit=ACTIVATE_AT_ONCE))
 
         taking = self._bound(conn, "durable_take", worker=worker, limit=limit)
@@ -81,6 +79,22 @@ class JobQueue(KeyQueues):
 
         jobs = [leased_job(row, self._layout) for row in rows]
         return sorted(jobs, key=lambda job: (-job.priority, job.position))
+
+    def _begin_and_read_new(self, conn: psycopg.Connection[Any]) -> list[tuple[int, bytes]]:
+        """Begin a transaction, let the due timers join their queues, and return the jobs to sort."""
+        read_new = self._read_new_statement(conn)
+        read_timers = self._bound(
+            conn, "durable_read_timers", lock=self._lock_name, limit=ACTIVATE_AT_ONCE, now=None
+        )
+        cursor = execute_together(conn, ["BEGIN", read_timers, read_new])
+        cursor.nextset()
+        if turns := in_turns(cursor.fetchall()):
+            joining = [self._bound(conn, "durable_join_timers", positions=turn) for turn in turns]
+            cursor = execute_together(conn, [*joining, read_new])
+
+        while cursor.nextset():
+            pass
+        return cursor.fetchall()
 
     def finish(self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob]) -> int:
         """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped."""

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from typing import Any
 
 import psycopg
-from psycopg.sql import Identifier
+from psycopg.sql import Identifier, Literal
 
+from outbox_connectors.shared.clients.drivers import Steps
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxDenied, InboxUnusable
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, cursor_of
@@ -29,11 +30,9 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
 
     They create the table of workers and the function that finishes a job.
     """
-    job_without_schema = Identifier(f"{table.split('.', 1)[-1]}_job")
-    create_function = sql.compose("durable_create_finish_job", table, job=job_without_schema)
     planned = [
         Step("table", f"{table}_worker", sql.compose("durable_create_worker", table).decode()),
-        Step("function", f"{table}_finish_job", create_function.decode()),
+        Step("function", f"{table}_finish_job", _create_function(table)),
     ]
 
     # The identity columns need no grant of their own (PostgreSQL docs, CREATE TABLE).
@@ -44,12 +43,25 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
     return tuple(planned)
 
 
+def _create_function(table: str) -> str:
+    job_without_schema = Identifier(f"{table.split('.', 1)[-1]}_job")
+    return sql.compose("durable_create_finish_job", table, job=job_without_schema).decode()
+
+
+def function_is_outdated(table: str) -> str:
+    """Return an SQL condition that holds if this role should create or replace the function of `steps`."""
+    _, body, _ = _create_function(table).split("$finish_job$")
+    digest = hashlib.md5(body.encode(), usedforsecurity=False).hexdigest()
+    values = {"function": Literal(_function_signature(table)), "digest": Literal(digest)}
+    return sql.compose("durable_is_function_outdated", table, **values).decode().strip()
+
+
 def missing(conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> tuple[str, ...]:
     """Return the names of the tables of the durable inbox that do not exist."""
     return find_missing_tables(conn, (f"{table}_job", f"{table}_worker"))
 
 
-def function_signature(table: str) -> str:
+def _function_signature(table: str) -> str:
     """Return the quoted name and argument types of the function that finishes a job, for to_regprocedure."""
     return sql.table(f"{table}_finish_job").as_string(None) + "(text, bigint, integer, bigint, boolean)"
 
@@ -57,7 +69,7 @@ def function_signature(table: str) -> str:
 def require_function(conn: psycopg.Connection[Any], table: str) -> None:
     """Raise InboxUnusable unless the function that finishes a job exists, is trusted and may be called."""
     name = f"{table}_finish_job"
-    wanted = {"function": function_signature(table), "job": sql.table(f"{table}_job").as_string(None)}
+    wanted = {"function": _function_signature(table), "job": sql.table(f"{table}_job").as_string(None)}
     found = cursor_of(conn).execute(sql.get("durable_check_finish_job"), wanted).fetchone()
     if found is None:
         raise InboxUnusable(
@@ -74,4 +86,13 @@ def require_function(conn: psycopg.Connection[Any], table: str) -> None:
         raise InboxDenied(
             f"missing rights on the function {name}: EXECUTE is needed",
             remedy="run outboxctl inbox init --durable --grant <this role>",
+        )
+
+
+def require_trigger_steps(table: str) -> Steps[None]:
+    """Raise InboxUnusable unless the job table has its trigger, without which a timer would block its key."""
+    if not (yield sql.get("durable_find_trigger"), {"job": sql.table(f"{table}_job").as_string(None)}):
+        raise InboxUnusable(
+            f"{table}_job lacks its trigger place_job, or the trigger is disabled",
+            remedy="run outboxctl inbox init --durable as the inbox's owner",
         )

@@ -1,7 +1,8 @@
 """Keep jobs and parked events with the same key in order in the job table.
 
-Each key has a queue. Workers can take only the first job of a queue, called its head. Two operations maintain
-the queues:
+Each key has a queue. Workers can take only the first job of a queue, called its head. A job with a key and a
+future time is a timer, which stays outside and joins the end of its queue when it is due. Two operations
+maintain the queues:
 
 - Sorting puts new jobs into their queues. A job with a key is inserted in the state `new`. A worker later
   makes it the head if its queue is empty, and otherwise sets it to `waiting`. A retried job is older than
@@ -12,8 +13,8 @@ the queues:
 If both happen at once, promotion could miss a job that is just being set to `waiting`. That job would wait
 forever. Sorting prevents this by locking the head first. If another worker has the head locked, sorting does
 not wait: the job stays `new` and is sorted later. At an isolation level above READ COMMITTED, the handler's
-older snapshot would still miss the job. Sorting therefore also updates a leased head's row when the first job
-is queued behind it.
+older snapshot would still miss the job. Sorting therefore also updates a head's row when the first job is
+queued behind it.
 
 Only one worker sorts at a time, and a unique index guarantees that no queue has two heads. The statements are
 kept simple, so that their query plans do not depend on table statistics.
@@ -22,13 +23,16 @@ kept simple, so that their query plans do not depend on table statistics.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, Final
+from uuid import UUID
 
 import psycopg
 
-from outbox_connectors.shared.clients.drivers import Steps
+from outbox_connectors.shared.clients.drivers import PackedIds, Steps
 from outbox_consumers import sql
 from outbox_consumers.event import Event
 from outbox_consumers.inbox.claims import cursor_of
@@ -42,7 +46,7 @@ def queue_of(event: Event) -> bytes | None:
     """Return the name of the queue for this event's topic and key.
 
     Returns None for an event without a key, which needs no ordering. `retry_dead_letters` builds the
-    same names.
+    same names. For the jobs of a DurableInbox, the table's trigger leaves out the topic.
     """
     key = event.raw_key
     if not key:
@@ -70,20 +74,24 @@ def place_jobs(
 
     - `new` lists the new jobs as (position, queue), oldest first.
     - `heads` maps each queue to its current head.
-    - `locked` holds the heads that this transaction was able to lock, and whether each is leased.
+    - `locked` holds the new jobs and heads that this transaction could lock, and whether each is leased.
 
     If a queue's head could not be locked, the new jobs of that queue are left out of the result, for a later
     call to decide. Another worker may be finishing the head right now, and could overlook a job that has only
     just joined the queue. A job that is older than a leased head is also left out. It replaces the head after
-    the head's attempt has ended.
+    the head's attempt has ended. A new job that could not be locked is being cancelled, which may be rolled
+    back, so it is left out with all that follow it.
     """
     placed = JobPlacement([], [])
     seen: set[bytes] = set()
+    left_out = {queue for queue, head in heads.items() if head not in locked}
     for position, queue in new:
-        head = heads.get(queue)
-        if head is not None and head not in locked:
+        if position not in locked:
+            left_out.add(queue)
+        if queue in left_out:
             continue
 
+        head = heads.get(queue)
         if queue in seen or (head is not None and head < position):
             placed.behind.append(position)
         elif head is None:
@@ -93,6 +101,16 @@ def place_jobs(
             placed.behind.append(head)
         seen.add(queue)
     return placed
+
+
+def in_turns(timers: Iterable[tuple[int, bytes]]) -> list[list[int]]:
+    """Split timers, given as (position, key), into lists with one timer of each key, keeping their order."""
+    turns: dict[int, list[int]] = {}
+    counts = Counter[bytes]()
+    for position, key in timers:
+        turns.setdefault(counts[key], []).append(position)
+        counts[key] += 1
+    return list(turns.values())
 
 
 def execute_together(conn: psycopg.Connection[Any], statements: Sequence[str]) -> psycopg.Cursor[Any]:
@@ -141,13 +159,29 @@ class KeyQueues:
             values = {"consumer": self._consumer, "queues": named}
             yield self._sql["durable_advance"], values
 
+    def join_timers_steps(self, now: datetime | None) -> Steps[None]:
+        """Let all timers that are due at `now`, by default the present, join their queues."""
+        values = {"consumer": self._consumer, "lock": self._lock_name, "limit": None, "now": now}
+        timers = yield self._sql["durable_read_timers"], values
+        for positions in in_turns((position, bytes(key)) for position, key in timers):
+            yield self._sql["durable_join_timers"], {"positions": positions}
+
+    def cancel_steps(self, job_id: UUID, *, keep: bool) -> Steps[bool]:
+        """Delete a job that has not started, or with `keep` mark it as done. Return whether there was one."""
+        job = {"consumer": self._consumer, "ids": PackedIds.of([job_id.bytes])}
+        found = yield self._sql["durable_lock_unstarted"], job
+        if found:
+            yield self._sql["durable_cancel"], job | {"positions": [row[0] for row in found], "keep": keep}
+            yield from self.advance_steps([queue and bytes(queue) for _, queue in found])
+        return bool(found)
+
     def _read_new_statement(self, conn: psycopg.Connection[Any]) -> str:
         return self._bound(conn, "durable_read_new", lock=self._lock_name, limit=SORT_AT_ONCE)
 
     def _lock_and_plan(self, conn: psycopg.Connection[Any], new: Sequence[tuple[int, bytes]]) -> list[str]:
-        """Lock the heads of the new jobs' queues, and return the statements that place the jobs.
+        """Lock the new jobs and the heads of their queues, and return the statements that place the jobs.
 
-        This skips a head that another transaction has locked, and the jobs of its queue stay `new`.
+        This skips a job that another transaction has locked, and the later jobs of its queue stay `new`.
         """
         if not new:
             return []
@@ -157,13 +191,15 @@ class KeyQueues:
         head_rows = self._run(cursor, "durable_find_heads", queues=queues).fetchall()
         heads = {queue: head for queue, (head,) in zip(queues, head_rows, strict=True) if head is not None}
 
-        locked: dict[int, bool] = {}
-        if heads:
-            locked = dict(self._run(cursor, "durable_lock_heads", positions=list(heads.values())).fetchall())
+        positions = [position for position, _ in new]
+        locking = self._run(
+            cursor, "durable_lock_jobs", positions=[*positions, *heads.values()], new=positions
+        )
+        locked: dict[int, bool] = dict(locking.fetchall())
 
         decided = place_jobs(new, heads, locked)
         changes = {
-            "durable_touch_heads": [head for head, leased in locked.items() if leased],
+            "durable_touch_heads": [head for head in heads.values() if head in locked],
             "durable_set_waiting": decided.behind,
             "durable_make_heads": decided.heads,
         }

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import psycopg
 from psycopg import errors
-from psycopg.sql import SQL, Composable, Identifier
+from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from outbox_connectors.shared.clients import table_upgrades
 from outbox_connectors.shared.clients.table_upgrades import AddedColumn
@@ -29,8 +29,10 @@ INDEXES: Final = {
     "behind": "durable_create_behind_index",
     "new": "durable_create_new_index",
     "later": "durable_create_later_index",
+    "timer": "durable_create_timer_index",
     "leased": "durable_create_leased_index",
     "ended": "durable_create_ended_index",
+    "id": "durable_create_id_index",
     "incompatible": "durable_create_incompatible_index",
 }
 # PostgreSQL truncates names to 63 bytes; two truncated names could be the same.
@@ -121,6 +123,14 @@ def _job_steps(table: str) -> Iterator[Step]:
     yield Step("table", f"{table}_job", _filled("durable_create_job", table))
     for statement, name in zip(INDEXES.values(), index_names(table), strict=True):
         yield Step("index", name, _filled(statement, table, index=Identifier(name)))
+
+    values = {
+        "job_name": sql.table_name(f"{table}_job"),
+        "webhooks": Literal(sql.WEBHOOKS_CONSUMER),
+        "suffix": Literal(sql.PARKED_SUFFIX),
+        "suffix_length": Literal(len(sql.PARKED_SUFFIX)),
+    }
+    yield Step("trigger", f"of {table}_job", _filled("durable_create_trigger", table, **values))
 
 
 def index_names(table: str) -> tuple[str, ...]:

@@ -6,10 +6,11 @@ Nothing is committed.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -17,7 +18,7 @@ from confluent_kafka import Message
 
 from outbox_connectors.event import record_of
 from outbox_connectors.record import OutboxEvent
-from outbox_connectors.shared.clients.drivers import Rows, run_async, sqlstate_of
+from outbox_connectors.shared.clients.drivers import Rows, Steps, run_async, sqlstate_of
 from outbox_consumers import sql
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
@@ -109,38 +110,36 @@ class Trial:
         """
         result = Result()
         parked = set[bytes | None]()
-        trace_handlers(self.routes, self.consumer)
-        schemas = dict[str, str](
-            await _read(new_transaction(call.asynchronous), sql.get("find_table_schemas"))
-        )
-        (identity,) = await _read(new_transaction(call.asynchronous), READ_IDENTITY)
-
         with closing(Executor()) as executor:
-            attempts = Attempts(new_transaction, executor, InboxDatabase(lambda: identity), schemas=schemas)
+            attempts = await self._prepare_attempts(new_transaction, call, executor)
             for event in map(_delivered, events):
                 route = self.routes.untyped if event.raw_type is None else self.routes.find(event.raw_type)
+                claim = partial(Inbox(self.consumer, self.table).claim_steps, [event])
                 if route is None:
                     result.skipped += 1
                 elif queue_of(event) in parked:
                     result.parked += 1
                 elif await self._is_duplicate(new_transaction(call.asynchronous), event):
                     result.duplicates += 1
-                elif error := await self._make_attempt(attempts, call, route, event):
-                    result.errors.append(error)
-                    disposition = _disposition(route, error)
-                    if disposition is Disposition.DEAD_LETTER:
-                        result.dead += 1
-                        # Claim it, as a consumer claims a dead letter.
-                        await self._make_attempt(attempts, call, _DO_NOTHING, event)
-                    elif disposition is Disposition.PARKED:
-                        if (queue := queue_of(event)) is not None:
-                            parked.add(queue)
-                        result.parked += 1
-                    else:
-                        result.failed += 1
+                elif error := await make_attempt(attempts, call, route, event, claim):
+                    disposition = count_failure(result, route, error)
+                    if disposition is Disposition.DEAD_LETTER:  # claim it, as a consumer does
+                        await make_attempt(attempts, call, _DO_NOTHING, event, claim)
+                    elif disposition is Disposition.PARKED and (queue := queue_of(event)) is not None:
+                        parked.add(queue)
                 else:
                     result.processed += 1
         return result
+
+    async def _prepare_attempts(
+        self, new_transaction: NewTransaction, call: Call, executor: Executor
+    ) -> Attempts:
+        trace_handlers(self.routes, self.consumer)
+        schemas = dict[str, str](
+            await _read(new_transaction(call.asynchronous), sql.get("find_table_schemas"))
+        )
+        (identity,) = await _read(new_transaction(call.asynchronous), READ_IDENTITY)
+        return Attempts(new_transaction, executor, InboxDatabase(lambda: identity), schemas=schemas)
 
     async def _is_duplicate(self, transaction: HandlerTransaction, event: Event) -> bool:
         try:
@@ -152,25 +151,26 @@ class Trial:
         finally:
             await transaction.close()
 
-    async def _make_attempt(
-        self, attempts: Attempts, call: Call, route: Route, event: Event
-    ) -> Exception | None:
-        """Return the error of the attempt, if any. Raises an error if the test's transaction is lost.
 
-        After a success, the handler's writes and the event's claim stay in the test's transaction.
-        """
+async def make_attempt(
+    attempts: Attempts, call: Call, route: Route, event: Event, finish: Callable[[], Steps[object]]
+) -> Exception | None:
+    """Return the error of the attempt, if any. Raises an error if the test's transaction is lost.
 
-        async def claim(transaction: HandlerTransaction) -> None:
-            await run_async(transaction, Inbox(self.consumer, self.table).claim_steps([event]))
+    After a success, the handler's writes and those of `finish` stay in the test's transaction.
+    """
 
-        event._forget_data()
-        try:
-            await attempts.make(call, route, [event], claim)
-        except OuterTransactionLost:
-            raise
-        except Exception as error:
-            return error
-        return None
+    async def before_commit(transaction: HandlerTransaction) -> None:
+        await run_async(transaction, finish())
+
+    event._forget_data()
+    try:
+        await attempts.make(call, route, [event], before_commit)
+    except OuterTransactionLost:
+        raise
+    except Exception as error:
+        return error
+    return None
 
 
 async def _read(transaction: HandlerTransaction, query: str) -> Rows:
@@ -180,10 +180,19 @@ async def _read(transaction: HandlerTransaction, query: str) -> Rows:
         await transaction.close()
 
 
-def _disposition(route: Route, error: Exception) -> Disposition:
-    """Return the outcome of an event's first failure."""
+def count_failure(result: Result, route: Route, error: Exception) -> Disposition:
+    """Add an event's first failure to `result`, and return its outcome."""
     policy = FailurePolicy.of_event(route.on_failure, RetryStrategy())
-    return decide(kind_of_handler_error(error), NO_FAILURES, policy, datetime.now(UTC), 0.0).disposition
+    decision = decide(kind_of_handler_error(error), NO_FAILURES, policy, datetime.now(UTC), 0.0)
+
+    result.errors.append(error)
+    if decision.disposition is Disposition.DEAD_LETTER:
+        result.dead += 1
+    elif decision.disposition is Disposition.PARKED:
+        result.parked += 1
+    else:
+        result.failed += 1
+    return decision.disposition
 
 
 def _delivered(event: Event | OutboxEvent) -> Event:

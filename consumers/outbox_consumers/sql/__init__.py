@@ -22,8 +22,13 @@ def get(name: str, server_major: int = 0) -> LiteralString:
 
 def compose(name: str, inbox: str, /, **parts: sql.Composable) -> bytes:
     """Return the statement `name` with the tables of `inbox` and the other `{placeholders}` filled in."""
-    for_jobs = {kind: table(f"{inbox}_{kind}") for kind in ("worker", "finish_job")}
-    return sql.SQL(get(name)).format(**tables(inbox) | for_jobs | parts).as_bytes(None)
+    for_jobs = {kind: table(f"{inbox}_{kind}") for kind in ("worker", "finish_job", "place_job")}
+    terms = {"is_timer": _term("durable_is_timer"), "queue_of_key": _term("durable_queue_of_key")}
+    return sql.SQL(get(name)).format(**tables(inbox) | for_jobs | terms | parts).as_bytes(None)
+
+
+def _term(name: str) -> sql.SQL:
+    return sql.SQL(get(name).strip())
 
 
 def server_run(inbox: str) -> sql.Composed:

@@ -39,6 +39,16 @@ WHERE polrelid = to_regclass(%(table)s)::oid AND NOT polpermissive AND row_secur
   AND CASE WHEN restricted = 0 THEN true ELSE pg_has_role(restricted, 'USAGE') END
 LIMIT 1
 
+-- name: account_find_jobs
+-- Read the newest jobs that `put` has added, by their id, their key or a header. Reads the whole table.
+SELECT consumer, state, attempts, split_part(COALESCE(error, ''), chr(10), 1) AS error, created_at, due_at, ended_at,
+       event_id, event_type, topic, partition, "offset", key, NULL AS payload, headers
+FROM {job}
+WHERE topic = '' AND (%(consumer)s::text IS NULL OR consumer = %(consumer)s) AND COALESCE(created_at >= %(since)s, true)
+  AND (event_id = %(id)s OR key = %(key)s OR headers @> %(header)s)
+ORDER BY position DESC
+LIMIT %(limit)s
+
 -- name: account_read
 -- Read the state of each event in the inbox's tables. A filter that is NULL matches all.
 -- A dead letter, a parked event and a job have a claim too, so only a claim without any of them is applied.

@@ -1,4 +1,4 @@
--- The job table, its indexes, the function that finishes a job, and the table of workers.
+-- The job table, its indexes, its trigger, the function that finishes a job, and the table of workers.
 
 -- name: durable_check_finish_job
 -- Check the function that finishes a job: may this role call it, and is its owner trusted? No row if it is missing.
@@ -22,6 +22,7 @@ CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer, state, ended_at) WHERE st
 -- With sequential scans and sorts disabled, a plan that was made for an empty table stays good when the table grows.
 -- The caller passes the search_path of the job table, because a migration does not know it and a handler may change its own.
 -- The SET clause restores the caller's search_path. The last statement has a new snapshot, so it sees jobs added meanwhile.
+-- FOR UPDATE makes it go on to the next job if the first one is being cancelled.
 CREATE OR REPLACE FUNCTION {finish_job}(path text, job_position bigint, token integer, holder bigint, keep boolean)
 RETURNS void LANGUAGE plpgsql
 SET search_path = pg_catalog
@@ -54,6 +55,7 @@ BEGIN
               AND behind.state IN ('new', 'waiting')
             ORDER BY behind.queue, behind.position
             LIMIT 1
+            FOR UPDATE
         );
     END IF;
 END $finish_job$
@@ -62,6 +64,10 @@ END $finish_job$
 -- Allow each queue at most one head, so that two jobs with the same key never run at the same time.
 CREATE UNIQUE INDEX IF NOT EXISTS {index} ON {job} (consumer, queue)
 WHERE state IN ('ready', 'later', 'leased') AND queue IS NOT NULL
+
+-- name: durable_create_id_index
+-- Index the jobs that can be cancelled.
+CREATE INDEX IF NOT EXISTS {index} ON {job} (event_id) WHERE state IN ('new', 'waiting', 'ready', 'later') AND attempts = 0
 
 -- name: durable_create_incompatible_index
 -- Index the jobs and parked events that wait for code which can read them.
@@ -122,6 +128,49 @@ CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer, position) WHERE state = '
 -- Index the jobs that a worker may take, in the order in which they are taken: the cost of taking does not depend on how many jobs wait.
 CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer, priority DESC, position) WHERE state = 'ready'
 
+-- name: durable_create_timer_index
+-- Index the timers in the order in which they join their queues, so that many with the same time need no sorting.
+CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer, due_at, position) WHERE state = 'later' AND {is_timer}
+
+-- name: durable_create_trigger
+-- Create the trigger that puts a new job into the queue of its key, whatever its topic, or leaves it outside as a timer.
+-- The table decides this, so that all processes agree on the queues, whichever release they run.
+-- The jobs that exist are placed by the same rules, in their present order. An attempt that is running then starts again.
+DO $trigger$ BEGIN
+    IF EXISTS (
+        SELECT FROM pg_catalog.pg_class
+        WHERE oid = pg_catalog.to_regclass({job_name}) AND pg_catalog.pg_has_role(relowner, 'USAGE')
+          AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = pg_class.oid AND tgname = 'place_job')
+    ) THEN
+        DROP FUNCTION IF EXISTS {place_job}();
+        CREATE FUNCTION {place_job}() RETURNS trigger LANGUAGE plpgsql AS $place_job$
+        DECLARE
+            key bytea := NEW.key;
+        BEGIN
+            IF NEW.due_at > clock_timestamp() THEN
+                NEW.state := 'later';
+                NEW.queue := NULL;
+            ELSE
+                NEW.queue := {queue_of_key};
+            END IF;
+            RETURN NEW;
+        END $place_job$;
+
+        CREATE TRIGGER place_job BEFORE INSERT ON {job} FOR EACH ROW
+        WHEN (NEW.state = 'new' AND NEW.consumer <> {webhooks} AND right(NEW.consumer, {suffix_length}) <> {suffix})
+        EXECUTE FUNCTION {place_job}();
+
+        UPDATE {job}
+        SET queue = CASE WHEN taken > 0 OR due_at <= now() THEN {queue_of_key} END, worker = NULL,
+            state = CASE WHEN state = 'dead' THEN state WHEN taken > 0 OR due_at <= now() THEN 'new' ELSE 'later' END
+        WHERE state <> 'done' AND (consumer, key) IN (
+            SELECT consumer, key FROM {job}
+            WHERE state <> 'done' AND queue IS NOT NULL AND (topic <> '' OR taken = 0 AND due_at > now())
+              AND consumer <> {webhooks} AND right(consumer, {suffix_length}) <> {suffix}
+        );
+    END IF;
+END $trigger$
+
 -- name: durable_create_worker
 -- Create the table of workers and their leases. Needs CREATE on the schema.
 -- A renewal changes only the lease column, which is not indexed, so it is a cheap HOT update.
@@ -135,6 +184,10 @@ CREATE TABLE IF NOT EXISTS {worker} (
     name text NOT NULL
 ) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 200)
 
+-- name: durable_find_trigger
+-- Return a row if the job table has its trigger.
+SELECT 1 FROM pg_trigger WHERE tgrelid = to_regclass(%(job)s)::oid AND tgname = 'place_job' AND tgenabled <> 'D'
+
 -- name: durable_grant
 -- Allow a role to run workers.
 GRANT SELECT, INSERT, UPDATE, DELETE ON {worker} TO {role}
@@ -142,3 +195,14 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON {worker} TO {role}
 -- name: durable_grant_finish_job
 -- Allow a role to finish jobs. Every role may, unless the owner's default privileges exclude PUBLIC.
 GRANT EXECUTE ON FUNCTION {finish_job}(text, bigint, integer, bigint, boolean) TO {role}
+
+-- name: durable_is_function_outdated
+-- A condition: the function that finishes a job is missing, or this role owns an earlier version of it.
+NOT EXISTS (
+    SELECT FROM pg_catalog.pg_proc
+    WHERE oid = pg_catalog.to_regprocedure({function}) AND (md5(prosrc) = {digest} OR NOT pg_catalog.pg_has_role(proowner, 'USAGE'))
+)
+
+-- name: durable_queue_of_key
+-- The name of the queue of a job's `key`. A long name is hashed to fit an index entry.
+CASE WHEN length(key) < 256 THEN decode('00', 'hex') || key ELSE sha256(decode('00', 'hex') || key) END

@@ -4,6 +4,7 @@
 -- Make the first waiting job the head of each of these queues.
 -- Run this after the statement that ended the previous head, so that it sees jobs added in the meantime.
 -- With = instead of BETWEEN, the planner may scan the whole table by primary key when one queue is very long.
+-- FOR UPDATE makes it go on to the next job if the first one is being cancelled.
 UPDATE {job}
 SET state = CASE WHEN due_at > now() THEN 'later' ELSE 'ready' END
 WHERE position = ANY(ARRAY(
@@ -14,9 +15,20 @@ WHERE position = ANY(ARRAY(
           AND behind.state IN ('new', 'waiting')
         ORDER BY behind.queue, behind.position
         LIMIT 1
+        FOR UPDATE
     )
     FROM unnest(%(queues)b::bytea[]) AS ended(queue)
 ))
+
+-- name: durable_cancel
+-- End a job that durable_lock_unstarted has locked. Its claim stays, so a job with the same id is not added again.
+WITH deleted AS (
+    DELETE FROM {job} WHERE position = ANY(%(positions)b::bigint[]) AND NOT %(keep)s::boolean
+), kept AS (
+    UPDATE {job} SET state = 'done', ended_at = now(), error = 'cancelled'
+    WHERE position = ANY(%(positions)b::bigint[]) AND %(keep)s::boolean
+)
+UPDATE {inbox} SET discarded_at = now() WHERE event_id = ANY(%(ids)s::uuid[]) AND consumer = %(consumer)s
 
 -- name: durable_count_failed
 -- Count the dead jobs of a consumer, and those that wait for code which can read them.
@@ -40,7 +52,7 @@ WITH deleted AS (
 SELECT event_id FROM deleted
 
 -- name: durable_enqueue
--- Queue jobs in the given order. A job without a key is ready at once; one with a key is sorted into its queue first.
+-- Queue jobs in the given order. A job without a key is ready at once; one with a key passes the table's trigger, and is then sorted.
 -- With `notify`, it also does what durable_notify does.
 WITH queued AS (
     INSERT INTO {job} (
@@ -126,29 +138,55 @@ WHERE job.position = mine.position AND job.taken = mine.taken
 -- Extend a worker's lease. Matches no row when the worker was removed because its lease had expired.
 UPDATE {worker} SET alive_until = now() + make_interval(secs => %(lease)s) WHERE id = %(worker)s
 
+-- name: durable_is_timer
+-- A condition for a job in the state 'later': it has a key, and has not joined the queue of that key yet.
+(queue IS NULL AND COALESCE(length(key), 0) > 0)
+
+-- name: durable_join_timers
+-- Put timers at the end of their queues. Each needs a different key, because the order of the new positions is not defined.
+UPDATE {job}
+SET position = DEFAULT, state = 'new', queue = {queue_of_key}, due_at = LEAST(due_at, now())
+WHERE position = ANY(%(positions)b::bigint[])
+
 -- name: durable_label_session
 -- Name a session of a worker's handlers, for durable_remove_expired_workers.
 SELECT set_config('application_name', %(label)s, false)
 
--- name: durable_lock_heads
--- Lock these queue heads, so that no worker can finish them during this transaction.
--- Returns the heads that were locked. Heads that another transaction has locked are skipped.
+-- name: durable_lock_jobs
+-- Lock these new jobs and heads, so that nobody can finish or cancel them during this transaction.
+-- Returns those that were locked. Jobs that another transaction has locked are skipped.
 SELECT position, state = 'leased' AS leased
 FROM {job}
-WHERE position = ANY(%(positions)b::bigint[]) AND state IN ('ready', 'later', 'leased')
+WHERE position = ANY(%(positions)b::bigint[])
+  AND CASE WHEN position = ANY(%(new)b::bigint[]) THEN state = 'new' ELSE state IN ('ready', 'later', 'leased') END
 FOR UPDATE SKIP LOCKED
+
+-- name: durable_lock_unstarted
+-- Lock a job that no worker holds and that has not failed. Returns its queue too, if it is the head.
+SELECT position, CASE WHEN state IN ('ready', 'later') THEN queue END
+FROM {job}
+WHERE event_id = ANY(%(ids)s::uuid[]) AND consumer = %(consumer)s
+  AND state IN ('new', 'waiting', 'ready', 'later') AND attempts = 0 AND NOT suspect
+FOR UPDATE
 
 -- name: durable_make_due_ready
 -- Mark delayed jobs that are now due as ready, the longest overdue first.
+-- Timers count towards the limit, so that a backlog of them is not read again and again.
+-- With a plain comparison of `state`, the planner might choose an index on states instead of the primary key.
 UPDATE {job}
 SET state = 'ready'
 WHERE position = ANY(ARRAY(
-    SELECT position
-    FROM {job}
-    WHERE consumer = %(consumer)s AND state = 'later' AND due_at <= now()
-    ORDER BY due_at
-    LIMIT %(limit)s
-    FOR UPDATE SKIP LOCKED
+    SELECT job.position
+    FROM (
+        SELECT position, {is_timer} AS is_timer
+        FROM {job}
+        WHERE consumer = %(consumer)s AND state = 'later' AND due_at <= now()
+        ORDER BY due_at
+        LIMIT %(limit)s
+    ) AS due, LATERAL (
+        SELECT position FROM {job} WHERE position = due.position AND state || '' = 'later' AND due_at <= now() FOR UPDATE SKIP LOCKED
+    ) AS job
+    WHERE NOT due.is_timer
 ))
 
 -- name: durable_make_incompatible_due
@@ -192,13 +230,22 @@ WHERE position = ANY(ARRAY(
 ))
 
 -- name: durable_read_new
--- Lock and read the oldest jobs that are not yet sorted into their queue; none if another worker is sorting.
+-- Read the oldest jobs that are not yet sorted into their queue; none if another worker is sorting.
 -- The subquery runs once, before any row is read, and takes the lock for sorting until the transaction ends.
 SELECT position, queue
 FROM {job}
 WHERE consumer = %(consumer)s AND state = 'new'
   AND (SELECT pg_try_advisory_xact_lock(hashtextextended(%(lock)s, 7239016554)))
 ORDER BY position
+LIMIT %(limit)s
+
+-- name: durable_read_timers
+-- Lock and read the timers that are due, the earliest first; none if another worker is sorting. See durable_read_new.
+SELECT position, key
+FROM {job}
+WHERE consumer = %(consumer)s AND state = 'later' AND due_at <= COALESCE(%(now)s::timestamptz, statement_timestamp()) AND {is_timer}
+  AND (SELECT pg_try_advisory_xact_lock(hashtextextended(%(lock)s, 7239016554)))
+ORDER BY due_at, position
 LIMIT %(limit)s
 FOR UPDATE SKIP LOCKED
 
@@ -312,22 +359,30 @@ WHERE position = ANY(ARRAY(
 RETURNING position, taken, attempts, suspect, incompatible, priority, queue, uuid_send(event_id) AS event_id, event_type, topic,
           partition, "offset", key, payload, headers
 
--- name: durable_take_due
--- For a test: remove the unfinished jobs that are due, with their claims, and return them in the order in which they were added.
-WITH taken AS (
-    DELETE FROM {job}
-    WHERE consumer = %(consumer)s AND state NOT IN ('done', 'dead') AND due_at <= clock_timestamp()
-    RETURNING *
-), unclaimed AS (
-    DELETE FROM {inbox} WHERE consumer = %(consumer)s AND event_id IN (SELECT event_id FROM taken)
-)
-SELECT uuid_send(event_id), event_type, topic, partition, "offset", key, payload, CAST(headers AS text)
-FROM taken
+-- name: durable_test_count_failure
+-- For a test: count a failed attempt of a job.
+UPDATE {job} SET attempts = attempts + 1 WHERE position = %(position)s
+
+-- name: durable_test_list
+-- For a test: list the unfinished jobs that are due or in a queue, in their order, and whether each is due.
+SELECT position, queue, is_due
+FROM {job}, LATERAL (SELECT due_at <= COALESCE(%(now)s::timestamptz, statement_timestamp()) OR state = 'new' AND taken = 0) AS job(is_due)
+WHERE consumer = %(consumer)s AND state NOT IN ('done', 'dead') AND (queue IS NOT NULL OR is_due AND NOT {is_timer})
 ORDER BY position
+
+-- name: durable_test_read
+-- For a test: read a job, unless it has been cancelled.
+SELECT uuid_send(event_id), event_type, topic, partition, "offset", key, payload, CAST(headers AS text), attempts
+FROM {job}
+WHERE position = %(position)s AND state <> 'done'
+
+-- name: durable_test_remove
+-- For a test: remove a job that has ended.
+DELETE FROM {job} WHERE position = %(position)s
 
 -- name: durable_touch_heads
 -- Write a new row version of each of these heads that has no waiting job behind it yet.
--- A handler with an older snapshot then fails to finish the head, instead of missing the next job.
+-- A transaction with an older snapshot then fails to finish or cancel the head, instead of missing the next job.
 UPDATE {job} AS head
 SET taken = taken
 WHERE position = ANY(%(positions)b::bigint[]) AND 'new' = (

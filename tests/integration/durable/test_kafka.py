@@ -185,3 +185,23 @@ def test_events_are_applied_once_when_receiver_and_workers_are_killed_at_random(
 
 def applied(jobs_db: JobDatabase, count: int) -> bool:
     return len(jobs_db.effects()) >= count
+
+
+@pytest.mark.parametrize("key", ["k", "long" * 100])
+def test_a_job_from_put_waits_for_the_job_from_kafka_with_its_key(
+    bench: Bench, jobs_db: JobDatabase, key: str
+):
+    durable, release = new_inbox(bench.dsn, concurrency=4, **settings(bench)), threading.Event()
+    durable.handler("Placed")(lambda conn, event: release.wait(PATIENCE_SECONDS))
+    durable.handler("Expire")(write_effect)
+    bench.send({"n": 0}, key=key)
+    bench.flush()
+
+    with receiving(durable), running_workers(durable), psycopg.connect(bench.dsn, autocommit=True) as conn:
+        until(lambda: jobs_db.states() == {"leased": 1})
+        for number, own_key in enumerate((key, f"{key}2")):
+            durable.put(conn, "Expire", {"n": number}, key=own_key, allow_autocommit=True)
+        until(lambda: jobs_db.states() == {"leased": 1, "waiting": 1})
+        release.set()
+        until(lambda: jobs_db.left() == 0)
+    assert bench.query("SELECT n FROM effect ORDER BY place") == [(1,), (0,)]

@@ -25,10 +25,17 @@ from support.durable_workers import JobDatabase, running_workers
 from support.secret_files import from_file
 from support.waiting import until
 
+NO_STATEMENTS = (
+    "durable_is_timer",
+    "durable_queue_of_key",
+    "durable_is_function_outdated",
+    "durable_create_trigger",
+)
 NAMES = sorted(
     name
     for name in variants(sql.__name__)
     if name.startswith(("durable_", "parked_", "rename_", "webhook_", "account_", "unknown_types_"))
+    and name not in NO_STATEMENTS
 )
 
 
@@ -91,7 +98,8 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
     parts = {
         **sql.tables("inbox"),
         "worker": sql.table("inbox_worker"),
-        "finish_job": sql.table("inbox_finish_job"),
+        **{kind: sql.table(f"inbox_{kind}") for kind in ("finish_job", "place_job")},
+        **{term: composing.SQL(sql.get(f"durable_{term}")) for term in ("is_timer", "queue_of_key")},
         **(webhook_tables.placeholders("inbox") if name.startswith("webhook_") else {}),
         "entries": composing.SQL(sql.get("account_read")).format(**sql.tables("inbox")),
         "sample": BlockSample(1).clause,

@@ -119,6 +119,21 @@ def use_everything(app: Application, seen: UUID) -> list[UUID]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+def test_a_job_is_cancelled_in_the_callers_transaction_on_every_driver(shop: Database, kind: str) -> None:
+    head, follower = outbox.new_id(), outbox.new_id()
+    with application(kind, shop.conninfo) as app:
+        with app.transaction():
+            for job_id in head, follower:
+                app.call(JOBS, "put", "Mail", key=UGLY, id=job_id)
+        query(shop, "UPDATE inbox_job SET state = 'ready' WHERE position = 1 RETURNING 1")
+
+        for commit in False, True:
+            with app.transaction(commit=commit):
+                assert [app.call(JOBS, "cancel", head) for _ in range(2)] == [True, False]
+    assert query(shop, "SELECT event_id, state FROM inbox_job") == [(follower, "ready")]
+
+
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.core
 def test_outbox_and_inbox_writes_commit_and_roll_back_with_the_caller_on_every_driver(
     shop: Database, kind: str

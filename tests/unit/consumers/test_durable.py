@@ -27,14 +27,24 @@ def leased(position: int) -> LeasedJob:
 # -- Queues --------------------------------------------------------------------------------------------
 
 
+def place(new, heads, locked):
+    """Place new jobs that could all be locked."""
+    return place_jobs(new, heads, {position: False for position, _ in new} | locked)
+
+
+def test_a_new_job_that_is_being_cancelled_holds_back_only_the_later_jobs_of_its_key() -> None:
+    decided = place_jobs([(1, b"a"), (2, b"a"), (3, b"b"), (4, b"a")], {}, dict.fromkeys((1, 3, 4), False))
+    assert (decided.heads, decided.behind) == ([1, 3], [])
+
+
 def test_the_first_inbox_job_in_an_empty_queue_becomes_the_next_to_run() -> None:
-    decided = place_jobs([(1, b"a"), (2, b"b"), (3, b"a")], {}, {})
+    decided = place([(1, b"a"), (2, b"b"), (3, b"a")], {}, {})
     assert decided.heads == [1, 2]
     assert decided.behind == [3]
 
 
 def test_new_inbox_jobs_are_set_to_waiting_only_if_the_first_job_in_line_is_locked() -> None:
-    decided = place_jobs(
+    decided = place(
         [(5, b"locked"), (6, b"ending"), (7, b"locked")], {b"locked": 1, b"ending": 2}, {1: False}
     )
     assert decided.heads == []
@@ -43,7 +53,7 @@ def test_new_inbox_jobs_are_set_to_waiting_only_if_the_first_job_in_line_is_lock
 
 def test_an_older_inbox_job_moves_to_the_front_unless_a_worker_holds_the_first_job() -> None:
     new = [(1, b"idle"), (2, b"leased"), (3, b"idle"), (4, b"leased")]
-    decided = place_jobs(new, {b"idle": 8, b"leased": 9}, {8: False, 9: True})
+    decided = place(new, {b"idle": 8, b"leased": 9}, {8: False, 9: True})
     assert (decided.heads, decided.behind) == ([1], [8, 3, 4])
 
 
@@ -56,7 +66,7 @@ def test_an_inbox_job_queue_never_has_two_jobs_ready_to_run_at_once(
     queues: list[bytes], heads: dict[bytes, int], locked: dict[int, bool]
 ) -> None:
     new = list(enumerate(queues, start=1))
-    decided, queue = place_jobs(new, heads, locked), dict(new)
+    decided, queue = place(new, heads, locked), dict(new)
     made = [queue[position] for position in decided.heads]
     assert len(made) == len(set(made))
     assert not set(made) & set(heads)

@@ -134,7 +134,7 @@ def not_postgresql(database: str) -> UsageError:
     """Return the error for an ORM that is connected to another kind of database."""
     remedy = "use PostgreSQL"
     if database == "sqlite":
-        remedy += "; in a test or a development server, start an outbox_pipeline.testing.MemoryOutbox"
+        remedy += "; to test outbox.add without it, start an outbox_pipeline.testing.MemoryOutbox"
     return UsageError(f"the database is {database}, not PostgreSQL", remedy=remedy)
 
 
