@@ -369,10 +369,7 @@ class Consumer:
                 run_role(self._role(), self.name, listen)
                 return
 
-            if self._orm is not None:
-                self._orm.before_fork()
-            roles = {f"{self.name}-{number}": self._role(number) for number in range(1, workers + 1)}
-            Fleet(roles, lambda name: None, STOP_SECONDS, listen).run(self._stop)
+            Fleet(self._prepare_fork(workers), STOP_SECONDS, listen).run(self._stop)
 
     async def run_async(self) -> None:
         """Consume events until `stop` is called or this task is cancelled. Installs no signal handlers.
@@ -397,6 +394,12 @@ class Consumer:
         """
         async with self._embedded().running():
             yield
+
+    def _prepare_fork(self, workers: int) -> dict[str, Role]:
+        """Return the role of each process, by a name for the logs."""
+        if self._orm is not None:
+            self._orm.before_fork()
+        return {f"{self.name}-{number}": self._role(number) for number in range(1, workers + 1)}
 
     def _role(self, worker: int | None = None) -> Role:
         """Return what a process runs. `worker` is the number of a forked worker."""

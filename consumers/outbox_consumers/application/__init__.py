@@ -21,6 +21,7 @@ from outbox_consumers.errors import UsageError
 
 Application: TypeAlias = Consumer | JobApplication
 _DJANGO_SETTINGS = "DJANGO_SETTINGS_MODULE"
+_LOGGERS = ("outbox_consumers", "outbox_connectors")
 
 
 def load(reference: str) -> Application:
@@ -66,8 +67,14 @@ def _import_module(name: str) -> ModuleType:
         raise UsageError(f"module {name} cannot be imported: {type(error).__name__}: {error}") from error
 
 
+def set_log_level(level: str) -> None:
+    """Set the level of our own loggers, whatever the application has configured."""
+    for name in _LOGGERS:
+        logging.getLogger(name).setLevel(level)
+
+
 def _enable_loggers() -> None:
-    for name in ("outbox_consumers", "outbox_connectors"):
+    for name in _LOGGERS:
         logging.getLogger(name).disabled = False
 
 

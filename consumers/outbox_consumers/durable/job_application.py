@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -17,7 +16,7 @@ from typing import Any
 import psycopg
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from outbox_connectors.shared.service.health_port import open_health_port
+from outbox_connectors.shared.service.health_port import Monitored
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
@@ -38,6 +37,7 @@ from outbox_consumers.processes.fleet import (
     Role,
     can_fork,
     require_supported_process,
+    run_on_threads,
     stopping_within,
     warn_of_single_worker,
 )
@@ -169,27 +169,12 @@ class JobApplication(ABC):
 
         if not can_fork():
             warn_of_single_worker(workers)
-            self._run_on_threads(listen)
+            run_on_threads([self], self._monitored_parts(), self._grace, listen)
             return
 
-        worker = Role(self._run_worker, self.stop, self._monitored())
-        roles = {f"worker-{number}": worker for number in range(1, workers + 1)}
-        if self._receiver is not None:
-            receive = partial(self._receiver._consume_alone, self._stop)
-            roles["receiver"] = Role(lambda name: receive(), self.stop, self._receiver._monitored())
-
-        if self._orm is not None:  # report a configuration error once, instead of in every worker
-            with (
-                outage_as_unreachable(),
-                closing(WorkerConnection(self._database)) as own,
-                closing(Executor()) as executor,
-                handler_transactions(self._orm, own, Pool(own.connection, 1), executor),
-            ):
-                pass
-            self._orm.before_fork()
-
+        roles = self._prepare_fork(workers)
         with self._stop.run():
-            Fleet(roles, self._expire, self._grace, listen).run(self._stop)
+            Fleet(roles, self._grace, listen).run(self._stop)
 
     async def run_async(self) -> None:
         """Run one worker and the receiver on threads, until `stop` or a cancellation.
@@ -293,15 +278,28 @@ class JobApplication(ABC):
             bookkeeping.open()
             yield bookkeeping.connection()
 
-    def _run_on_threads(self, listen: Address | None) -> None:
-        with stopping_within(self._grace, self.stop), ExitStack() as ports:
-            if listen is not None:
-                host, port = listen
-                ports.enter_context(open_health_port(self._monitored(), host, port))
-                if self._receiver is not None:
-                    ports.enter_context(open_health_port(self._receiver._monitored(), host, port + 1))
+    def _prepare_fork(self, workers: int) -> dict[str, Role]:
+        """Return the role of each process, by a name for the logs."""
+        worker = Role(self._run_worker, self.stop, self._monitored(), self._expire)
+        roles = {f"worker-{number}": worker for number in range(1, workers + 1)}
+        if self._receiver is not None:
+            receive = partial(self._receiver._consume_alone, self._stop)
+            roles["receiver"] = Role(lambda name: receive(), self.stop, self._receiver._monitored())
 
-            asyncio.run(self.run_async())
+        if self._orm is not None:  # report a configuration error once, instead of in every worker
+            with (
+                outage_as_unreachable(),
+                closing(WorkerConnection(self._database)) as own,
+                closing(Executor()) as executor,
+                handler_transactions(self._orm, own, Pool(own.connection, 1), executor),
+            ):
+                pass
+            self._orm.before_fork()
+
+        return roles
+
+    def _monitored_parts(self) -> list[Monitored]:
+        return [self._monitored(), *([] if self._receiver is None else [self._receiver._monitored()])]
 
     def _embedded(self) -> Embedded:
         require_supported_process()

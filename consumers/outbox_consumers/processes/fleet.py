@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import multiprocessing
 import os
@@ -12,12 +13,12 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
-from typing import Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service.health_port import Monitored, open_health_port
@@ -44,6 +45,7 @@ class Role:
     run: Callable[[str], None]
     stop: Callable[[], None]
     shown: Monitored
+    on_crash: Callable[[str], None] = lambda name: None  # gets the name of a process that has died
 
 
 @dataclass(slots=True)
@@ -68,7 +70,6 @@ class Fleet:
     def __init__(
         self,
         roles: Mapping[str, Role],
-        on_exit: Callable[[str], None],
         grace: float,
         listen: Address | None = None,
     ) -> None:
@@ -77,7 +78,6 @@ class Fleet:
             for number, (place, role) in enumerate(roles.items())
         }
         self._run = f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
-        self._on_exit = on_exit  # called with the name of a process that was killed or crashed
         self._grace = grace
         self._count = 0
         self._logs = QueuedLogs()
@@ -120,7 +120,7 @@ class Fleet:
         member = self._places[ended.place]
         if ended.stopping:
             if ended.code != 0:
-                self._report_exit(member.name)
+                _report_exit(member)
             return False
 
         error = member.error
@@ -128,7 +128,7 @@ class Fleet:
             raise type(error)(f"{ended.place} cannot work: {error.lines[0]}", choices=error.choices)
 
         member.crashes += 1
-        self._report_exit(member.name)
+        _report_exit(member)
         outcome = f"cannot work: {error}" if error else f"exited with {_described(ended.code)}"
         log.error("%s %s; restarting in %.1f s", member.name, outcome, ended.pause)
         return True
@@ -136,15 +136,16 @@ class Fleet:
     def report(self, place: str, text: str) -> None:
         log.error("%s %s", self._places[place].name, text)
 
-    def _report_exit(self, name: str) -> None:
-        try:
-            self._on_exit(name)
-        except Exception as error:
-            log.warning(
-                "could not release the jobs of %s; they are freed when its lease expires: %s",
-                name,
-                " ".join(str(error).split()),
-            )
+
+def _report_exit(member: _Place) -> None:
+    try:
+        member.role.on_crash(member.name)
+    except Exception as error:
+        log.warning(
+            "could not release the jobs of %s; they are freed when its lease expires: %s",
+            member.name,
+            " ".join(str(error).split()),
+        )
 
 
 def can_fork() -> bool:
@@ -191,6 +192,33 @@ def run_role(role: Role, name: str, listen: Address | None) -> None:
     """
     with open_health_port(role.shown, *listen) if listen else nullcontext():
         role.run(name)
+
+
+class Embeddable(Protocol):
+    """An application that can run on threads."""
+
+    async def run_async(self) -> None: ...
+
+    def stop(self) -> None: ...
+
+
+def run_on_threads(
+    applications: Sequence[Embeddable], shown: Sequence[Monitored], grace: float, listen: Address | None
+) -> None:
+    """Run applications in this process, where `can_fork` is false. If one fails, the others are cancelled."""
+
+    def stop() -> None:
+        for application in applications:
+            application.stop()
+
+    async def run() -> None:
+        await asyncio.gather(*(application.run_async() for application in applications))
+
+    with stopping_within(grace, stop), ExitStack() as ports:
+        if listen is not None:
+            for port, monitored in enumerate(shown, listen[1]):
+                ports.enter_context(open_health_port(monitored, listen[0], port))
+        asyncio.run(run())
 
 
 @contextmanager

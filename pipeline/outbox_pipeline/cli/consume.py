@@ -7,18 +7,24 @@ import sys
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.text.escaping import escape_log_record
 from outbox_consumers import Consumer, application
+from outbox_consumers.application import together
 from outbox_pipeline.cli.json_log import JsonLines
 from outbox_pipeline.cli.output import CommandResult
 
 
 @click.command()
-@click.argument("reference", metavar="MODULE:APP")
+@click.argument("references", metavar="MODULE:APP...", nargs=-1, required=True)
 @click.option(
-    "--workers", type=click.IntRange(min=1), default=1, show_default=True, help="Number of processes."
+    "--workers",
+    type=click.IntRange(min=1),
+    default=1,
+    show_default=True,
+    help="Number of processes for each application.",
 )
 @click.option(
     "--listen",
@@ -41,26 +47,30 @@ from outbox_pipeline.cli.output import CommandResult
     "attempt number.",
 )
 def consume(
-    reference: str, workers: int, listen: str | None, log_level: str, log_format: str
+    references: tuple[str, ...], workers: int, listen: str | None, log_level: str, log_format: str
 ) -> CommandResult:
-    """Run the consumer application MODULE:APP until SIGTERM or Ctrl-C.
+    """Run one or several consumer applications until SIGTERM or Ctrl-C.
 
     APP must be a Consumer, DurableInbox or Webhooks object. MODULE is looked up in the current folder first.
     On shutdown, the current transaction is completed before the command exits.
 
     A worker process that dies is restarted. A Consumer uses at most one worker per partition. A DurableInbox
-    also runs a receiver, which stores the events from Kafka as jobs for the workers.
+    also runs a receiver, which stores the events from Kafka as jobs for the workers. If one of
+    several applications stops with an error, the others are stopped too.
     """
     _configure_logging(log_level, log_format)
     address = listen_address(listen) if listen else None
 
     sys.path.insert(0, str(Path.cwd()))
-    app = application.load(reference)
-    app.run(workers, address)
+    first, *others = apps = [application.load(reference) for reference in references]
+    if click.get_current_context().get_parameter_source("log_level") is not ParameterSource.DEFAULT:
+        application.set_log_level(log_level.upper())  # the import may have configured logging, as Django does
+    together.run(apps, workers, address)
 
-    single_process = workers == 1 and isinstance(app, Consumer)
-    counters = app.counters.document() if single_process else None  # counters are per process
-    return CommandResult({"consumer": app.name, "workers": workers, "counters": counters}, ())
+    single_process = workers == 1 and isinstance(first, Consumer) and not others
+    counters = first.counters.document() if single_process else None  # counters are per process
+    names = ", ".join(app.name for app in apps)
+    return CommandResult({"consumer": names, "workers": workers, "counters": counters}, ())
 
 
 def _configure_logging(level: str, form: str) -> None:

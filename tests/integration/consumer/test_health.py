@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import signal
 import subprocess
@@ -20,6 +21,7 @@ from fixtures.consumer import Bench, running, write_effect
 from outbox_connectors.errors import Unreachable
 from outbox_connectors.shared.service.health_port import open_health_port
 from outbox_consumers import Event
+from support.named_application import ApplicationCommands
 from support.waiting import PATIENCE_SECONDS, until
 
 CONSUMERS = Path(__file__).parents[2] / "programs"
@@ -172,3 +174,14 @@ def test_consume_exits_with_the_error_when_its_workers_cannot_start(bench: Bench
     )
     assert done.returncode == 1
     assert "there is no table inbox; run outboxctl inbox init" in done.stderr
+
+
+@pytest.mark.parametrize(("option", "level"), [("", logging.WARNING), ("--log-level debug", logging.DEBUG)])
+def test_a_given_log_level_outranks_that_of_the_application(
+    bench: Bench, on_app: ApplicationCommands, caplog, option: str, level: int
+) -> None:
+    for name in "outbox_connectors", "outbox_consumers":
+        caplog.set_level(logging.WARNING, name)  # and restores it afterwards
+    bench.run("DROP TABLE inbox")
+    on_app(bench.applying(), f"consume billing:app {option}", 1)
+    assert logging.getLogger("outbox_consumers").level == level

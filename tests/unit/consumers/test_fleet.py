@@ -50,7 +50,7 @@ def watch():
 threading.Thread(target=watch, daemon=True).start()
 roles = {name: fleet.Role(run, told.set, None) for name, run in (("a", first), ("b", second))}
 try:
-    fleet.Fleet(roles, lambda name: None, grace=60.0).run(stop)
+    fleet.Fleet(roles, grace=60.0).run(stop)
 except (Failed, Unreachable) as error:
     print(error)
     sys.exit(error.exit_code)
@@ -101,7 +101,7 @@ def await_signal():
 
 os.register_at_fork(after_in_child=await_signal, after_in_parent=stop.set)
 started = time.monotonic()
-fleet.Fleet({"a": fleet.Role(lambda name: told.wait(), told.set, None)}, print, grace=60.0).run(stop)
+fleet.Fleet({"a": fleet.Role(lambda name: told.wait(), told.set, None)}, grace=60.0).run(stop)
 print("stopped" if time.monotonic() - started < 30.0 else "killed at the end of the grace")
 """
 

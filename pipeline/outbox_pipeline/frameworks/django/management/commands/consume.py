@@ -13,6 +13,7 @@ from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.service.signals import trace_crashes
 from outbox_connectors.shared.text import shell
 from outbox_consumers import application
+from outbox_consumers.application import together
 from outbox_pipeline.frameworks.django import settings
 from outbox_pipeline.frameworks.django.management.invocation import outboxctl_invocation
 
@@ -24,10 +25,10 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
-            "reference",
-            nargs="?",
+            "references",
+            nargs="*",
             metavar="MODULE:APP",
-            help='The application to run. Optional if OUTBOX["CONSUMERS"] has only one entry.',
+            help='The applications to run. Optional if OUTBOX["CONSUMERS"] has only one entry.',
         )
         parser.add_argument("--workers", type=int, action="append", help="Number of processes.")
         parser.add_argument(
@@ -53,9 +54,9 @@ class Command(BaseCommand):
             if workers < 1:
                 raise UsageError("--workers must be at least 1")
             address = listen_address(listen) if listen else None
-            app = application.load(options["reference"] or _only_consumer())
+            apps = [application.load(reference) for reference in options["references"] or [_only_consumer()]]
             connections.close_all()  # workers are forked, and must not share a connection
-            app.run(workers, address)
+            together.run(apps, workers, address)
         except OutboxError as error:
             raise CommandError(shell.as_invoked(str(error)), returncode=error.exit_code) from error
 
