@@ -20,20 +20,24 @@ COMPOSE_FILE: Final = "compose.yaml"
 PRIVATE_FOLDER: Final = ".outbox"
 
 # The servers' default ports are avoided, because a developer's own servers may be using them.
-_PORTS: Final = {"postgres": 17432, "kafka": 17092, "connect": 17083}
-
-ADDRESSES: Final = starting_file.Addresses(
-    admin=f"host=127.0.0.1 port={_PORTS['postgres']} user=postgres passfile={PRIVATE_FOLDER}/pgpass",
-    connector_host="postgres",
-    kafka=f"127.0.0.1:{_PORTS['kafka']}",
-    connect=f"http://127.0.0.1:{_PORTS['connect']}",
-)
+USUAL_PORTS: Final = {"postgres": 17432, "kafka": 17092, "connect": 17083}
+_CONNECTOR_HOST: Final = "postgres"
 
 # Compose would read our file instead of one with any of these names.
 _OTHER_COMPOSE_FILES: Final = ("compose.yml", "docker-compose.yaml", "docker-compose.yml")
 
 
-def new_files(pipeline: str, database: str) -> dict[str, str]:
+def addresses(ports: Mapping[str, int]) -> starting_file.Addresses:
+    """Return the addresses for the definition. `ports` has the same keys as USUAL_PORTS."""
+    return starting_file.Addresses(
+        admin=f"host=127.0.0.1 port={ports['postgres']} user=postgres passfile={PRIVATE_FOLDER}/pgpass",
+        connector_host=_CONNECTOR_HOST,
+        kafka=f"127.0.0.1:{ports['kafka']}",
+        connect=f"http://127.0.0.1:{ports['connect']}",
+    )
+
+
+def new_files(pipeline: str, database: str, ports: Mapping[str, int]) -> dict[str, str]:
     """Generate new passwords, and return a mapping from relative paths to file contents.
 
     `pipeline` must be a valid name. Raises UsageError if `database` would need escaping in one of the files.
@@ -43,7 +47,7 @@ def new_files(pipeline: str, database: str) -> dict[str, str]:
             f"--compose cannot create a database named {database!r}",
             remedy="use letters, digits, underscores and hyphens",
         )
-    return {COMPOSE_FILE: _compose_text(pipeline, database), **_private_files(database, _PORTS)}
+    return {COMPOSE_FILE: _compose_text(pipeline, database, ports), **_private_files(database, ports)}
 
 
 def find_missing_files(folder: Path) -> dict[str, str] | None:
@@ -52,18 +56,21 @@ def find_missing_files(folder: Path) -> dict[str, str] | None:
     The database name and the ports are read from the Compose file, which may have been edited. The result is
     empty if the private folder exists, and None if `folder` has no Compose file that `init` wrote.
     """
+    if (project := read_project(folder)) is None:
+        return None
+    return {} if os.path.lexists(folder / PRIVATE_FOLDER) else _private_files(*project)
+
+
+def read_project(folder: Path) -> tuple[str, dict[str, int]] | None:
+    """Return the database name and the ports of a Compose file that `init` wrote, or None without one."""
     try:
         services = yaml.safe_load((folder / COMPOSE_FILE).read_bytes())["services"]
         if f"{PRIVATE_FOLDER}/postgres.env" not in str(services["postgres"]["env_file"]):
             return None
-        database = str(services["postgres"]["environment"]["POSTGRES_DB"])
-        ports = {name: _published_port(services.get(name, {})) or port for name, port in _PORTS.items()}
+        ports = {name: _published_port(services.get(name, {})) or port for name, port in USUAL_PORTS.items()}
+        return str(services["postgres"]["environment"]["POSTGRES_DB"]), ports
     except (OSError, yaml.YAMLError, LookupError, TypeError):
         return None
-
-    if os.path.lexists(folder / PRIVATE_FOLDER):
-        return {}
-    return _private_files(database, ports)
 
 
 def _published_port(service: Mapping[str, Any]) -> int | None:
@@ -85,7 +92,7 @@ def _private_files(database: str, ports: Mapping[str, int]) -> dict[str, str]:
         "PGPASSWORD": superuser_password,
         "OUTBOX_KAFKA_BOOTSTRAP": f"127.0.0.1:{ports['kafka']}",
         "OUTBOX_CONNECT_URL": f"http://127.0.0.1:{ports['connect']}",
-        "OUTBOX_CDC_HOST": ADDRESSES.connector_host,
+        "OUTBOX_CDC_HOST": _CONNECTOR_HOST,
     }
     private = {
         ".gitignore": "*\n",
@@ -97,11 +104,11 @@ def _private_files(database: str, ports: Mapping[str, int]) -> dict[str, str]:
     return {f"{PRIVATE_FOLDER}/{name}": content for name, content in private.items()}
 
 
-def _compose_text(pipeline: str, database: str) -> str:
+def _compose_text(pipeline: str, database: str, ports: Mapping[str, int]) -> str:
     values = {
         "pipeline": pipeline,
         "database": database,
-        **{f"{service}_port": port for service, port in _PORTS.items()},
+        **{f"{service}_port": port for service, port in ports.items()},
         "volume_suffix": secrets.token_hex(4),
     }
     template = files(__package__).joinpath("starting_servers.yaml").read_text("utf-8")

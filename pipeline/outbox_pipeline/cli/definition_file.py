@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import click
@@ -47,10 +48,12 @@ def init(
     writes outbox.schema.json to the same folder, for autocompletion in editors.
     """
     from outbox_connectors.definition_file import starting_file, starting_servers  # imports YAML
+    from outbox_pipeline.servers.state import compose_projects
 
     file = invocation.file
     database = database or pipeline
-    addresses = starting_servers.ADDRESSES if compose else starting_file.Addresses()
+    ports = compose_projects.choose_ports(os.environ) if compose else {}
+    addresses = starting_servers.addresses(ports) if compose else starting_file.Addresses()
     content = starting_file.text(pipeline, database=database, addresses=addresses, destination=destination)
 
     server_files = {}
@@ -61,9 +64,11 @@ def init(
             )
         missing_files = starting_servers.find_missing_files(file.parent)
         if missing_files is not None and file.exists():
+            if not dry_run:
+                compose_projects.remember(os.environ, file.parent)
             return _complete_checkout(file, pipeline, missing_files, dry_run)
 
-        server_files = starting_servers.new_files(pipeline, database)
+        server_files = starting_servers.new_files(pipeline, database, ports)
         starting_servers.refuse_existing(file.parent)
 
     document = {
@@ -84,11 +89,15 @@ def init(
 
     if compose:
         starting_servers.write(file.parent, server_files)
+        compose_projects.remember(os.environ, file.parent)
         lines += [
             f"written: {file.parent / starting_servers.COMPOSE_FILE}, with the servers",
             f"written: {file.parent / starting_servers.PRIVATE_FOLDER}/, with passwords; git ignores it",
             output.hint(_AFTER_COMPOSE),
         ]
+        if ports != starting_servers.USUAL_PORTS:
+            chosen = ", ".join(f"{service} {port}" for service, port in ports.items())
+            lines.append(f"the usual ports are taken, so this project has its own: {chosen}")
     else:
         lines += [
             output.hint("next: review the definition, then run outboxctl plan and outboxctl apply"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import socket
 import stat
 import subprocess
 from pathlib import Path
@@ -16,6 +17,11 @@ from psycopg.conninfo import conninfo_to_dict
 from fixtures.provision import Answer, run_outboxctl
 from outbox_connectors.definition_file import loading
 from support.pages import ROOT
+
+
+@pytest.fixture(autouse=True)
+def own_state(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
 
 
 def init(folder: Path, *arguments: str) -> Answer:
@@ -142,3 +148,25 @@ def test_passfile_path_is_resolved_relative_to_the_definition_file(
 
     from_variable = loading.load(project / "outbox.yaml", {"OUTBOX_PG_ADMIN": "passfile=mine"})
     assert from_variable.postgres.admin.value == "passfile=mine"
+
+
+def ports_of_new_project(folder: Path) -> set[int]:
+    folder.mkdir()
+    assert init(folder, "shop").code == 0
+    return {int(service["ports"][0].split(":")[1]) for service in compose_of(folder)["services"].values()}
+
+
+def test_a_second_project_gets_other_ports_until_the_first_is_deleted(tmp_path: Path) -> None:
+    first, second = (ports_of_new_project(tmp_path / name) for name in ("first", "second"))
+    assert len(first | second) == 6
+    assert all(str(port) in (tmp_path / "second" / "outbox.yaml").read_text("utf-8") for port in second)
+
+    shutil.rmtree(tmp_path / "first")
+    assert ports_of_new_project(tmp_path / "third") == first
+
+
+def test_a_project_avoids_a_port_that_is_in_use(tmp_path: Path) -> None:
+    port = min(ports_of_new_project(tmp_path / "first"))
+    shutil.rmtree(tmp_path / "first")
+    with socket.create_server(("127.0.0.1", port)):
+        assert port not in ports_of_new_project(tmp_path / "second")
