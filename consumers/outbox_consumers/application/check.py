@@ -43,7 +43,7 @@ from outbox_consumers.loop.event_reader import RecordBatch
 from outbox_consumers.loop.offsets import REQUEST_SECONDS
 from outbox_consumers.loop.position import Partition
 from outbox_consumers.loop.stored_groups import StoredGroup
-from outbox_consumers.loop.topic_listing import TopicListing
+from outbox_consumers.loop.topic_listing import TopicListing, find_truncated
 from outbox_consumers.records.mapped_event import read_event
 from outbox_consumers.records.subscription import includes_topic
 
@@ -93,6 +93,7 @@ class Rehearsal:
     records_by_type: Counter[str] = field(default_factory=Counter)
     counts: Counter[Prediction] = field(default_factory=Counter)
     examples: dict[Prediction, str] = field(default_factory=dict)
+    truncated_topics: list[str] = field(default_factory=list)
     denied_topics: list[str] = field(default_factory=list)  # other topics that could not be searched
 
     def add(self, prediction: Prediction, record: Message) -> None:
@@ -171,6 +172,7 @@ def _rehearse_records(
     app: Consumer | DurableInbox, receiver: Consumer, last: int, dead_ids: set[bytes], rehearsal: Rehearsal
 ) -> None:
     with open_topics(receiver) as topics:
+        rehearsal.truncated_topics = find_truncated(topics.listing, topics.offsets)
         reader = event_reader(receiver, topics)
         for records in topics.read(last_offsets(topics.offsets, last)):
             rehearsal.records += len(records)

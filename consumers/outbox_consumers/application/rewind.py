@@ -39,8 +39,10 @@ from outbox_consumers.loop.consumer_topics import ConsumerTopics
 from outbox_consumers.loop.position import Debt, Partition, Position, stored_name
 from outbox_consumers.loop.saved_positions import SavedPositions
 from outbox_consumers.loop.stored_groups import groups_of, history_of, read_groups
+from outbox_consumers.loop.topic_listing import find_truncated
 
 _IDS_PER_STATEMENT: Final = 50_000
+EARLIEST: Final = datetime.fromtimestamp(0, UTC)
 _UNCHANGED: Final = "nothing was changed"
 
 
@@ -51,6 +53,10 @@ class RewindRequest:
     moment: datetime
     forgotten: frozenset[bytes] = frozenset()  # types whose applied events are to be applied again
     only: frozenset[bytes] = frozenset()  # if not empty, no other types but `forgotten` are delivered
+    forgets_all: bool = False
+
+    def forgets(self, event_type: bytes | None) -> bool:
+        return self.forgets_all or event_type in self.forgotten
 
     @property
     def limited_to(self) -> frozenset[bytes]:
@@ -58,7 +64,7 @@ class RewindRequest:
         return self.only | self.forgotten if self.only else frozenset()
 
     def delivers(self, event_type: bytes | None) -> bool:
-        return not self.only or event_type in self.only or event_type in self.forgotten
+        return not self.only or event_type in self.only or self.forgets(event_type)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,10 +121,12 @@ def plan_rewind(
         )
 
     later = topics.read_offsets_from(request.moment)
-    every = topics.read_offsets_from(datetime.fromtimestamp(0, UTC))
+    every = topics.read_offsets_from(EARLIEST)
+    truncated_topics = find_truncated(topics.listing, topics.offsets)
     moves = []
     for partition, held in topics.offsets.items():
-        truncated = held.start > 0 and later[partition].start == every[partition].start
+        reaches_start = held.start > 0 and later[partition].start == every[partition].start
+        truncated = reaches_start and partition[0] in truncated_topics
         target = min(current[partition], later[partition].start)
         moves.append(OffsetMove(*partition, current[partition], target, truncated))
 
@@ -353,7 +361,7 @@ class _EventTally:
                     self._queues_to_handle.add(queue_of(event))
                 else:
                     self.too_old_to_forget.add(packed_id)
-            elif self._request.delivers(event.raw_type) and event.raw_type not in self._request.forgotten:
+            elif self._request.delivers(event.raw_type) and not self._request.forgets(event.raw_type):
                 self.skipped[event.position[0], event.raw_type or b""].add(packed_id)
 
     def _add_unknown(self, event: Event, *, is_stale: bool, reaches_handler: bool) -> None:
@@ -381,7 +389,7 @@ class _EventTally:
         event that has already been applied.
         """
         row = self._waiting_rows[event._packed_id]
-        is_of_type = event.raw_type in self._request.forgotten
+        is_of_type = self._request.forgets(event.raw_type)
         if is_of_type:
             self._waiting_of_type.add(event._packed_id)
         is_copy = event.position != row.record  # for example from a replay; irrelevant to the order
@@ -398,9 +406,10 @@ class _EventTally:
 
         Such an event can have a later record after a replay or a connector restart.
         """
-        if not self._request.forgotten:
+        chosen = [event for event in events if self._request.forgets(event.raw_type)]
+        if not chosen:
             return set()
-        chosen = [event for event in events if event.raw_type in self._request.forgotten]
+
         chosen = [event for event in chosen if not self._may_be_renewed(event)]
         ids = [event.id for event in chosen]
         values = {"consumer": self._consumer.name, "ids": ids, "moment": self._request.moment}

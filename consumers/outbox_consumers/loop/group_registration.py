@@ -38,7 +38,7 @@ from outbox_consumers.loop.offsets import (
 from outbox_consumers.loop.position import Debt, Partition, Position, back_to_starts, choose_position
 from outbox_consumers.loop.saved_positions import GroupKey, SavedPositions
 from outbox_consumers.loop.stored_groups import groups_of, read_groups
-from outbox_consumers.loop.topic_listing import TopicListing
+from outbox_consumers.loop.topic_listing import TopicListing, describe_truncated, find_truncated
 
 log = logging.getLogger("outbox_consumers")
 
@@ -94,8 +94,11 @@ class GroupRegistration:
                 "To apply the earlier events to this database too, use outboxctl rewind",
                 group,
             )
-        elif not latest and (notice := describe_old_events(self.key.consumer, held)):
-            log.info("%s", notice)
+        elif not latest:
+            if notice := describe_old_events(self.key.consumer, held):
+                log.info("%s", notice)
+            if truncated := find_truncated(listing, held):
+                log.warning("%s", describe_truncated(truncated))
 
     def add_topics(self, client: Consumer, topics: Topics) -> None:
         """Store the beginning of each topic that the group has not read before as its start."""

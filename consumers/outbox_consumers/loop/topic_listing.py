@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import wait
 from contextlib import suppress
 from datetime import timedelta
@@ -22,8 +22,10 @@ from outbox_connectors.shared.clients.kafka_refusals import (
     missing_acl,
 )
 from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_consumers.errors import Failed, MissingTopic, Unreachable
 from outbox_consumers.loop.kafka_settings import connection_settings
+from outbox_consumers.loop.position import Partition
 
 FIRST_SECONDS: Final = 1.5  # a short first time-out, so that TLS and login errors are reported early
 _REJECTED: Final = (KafkaError._AUTHENTICATION, KafkaError._SSL)
@@ -213,11 +215,36 @@ def read_retentions(listing: TopicListing, names: Collection[str]) -> dict[str, 
 
     Raises Unreachable or AccessDenied if the topics' settings cannot be read.
     """
+    return {name: _retention(config) for name, config in _read_configs(listing, names).items()}
+
+
+def find_truncated(listing: TopicListing, held: Mapping[Partition, range]) -> list[str]:
+    """Return the topics whose first records Kafka has deleted, given the offsets that it holds.
+
+    A topic that is only compacted still has the last record of each key, and is not returned unless its
+    settings cannot be read.
+    """
+    names = {topic for (topic, _), offsets in held.items() if offsets.start > 0}
+    with suppress(OutboxError):
+        configs = _read_configs(listing, names) if names else {}
+        names = {name for name, config in configs.items() if "delete" in config["cleanup.policy"].value}
+    return sorted(names)
+
+
+def describe_truncated(topics: Sequence[str]) -> str:
+    """Say what the result of `find_truncated` means for a read model."""
+    return (
+        f"Kafka no longer has the beginning of {some_of(topics)}, so a read model that is built from these "
+        "records will lack rows. See docs/how-to/read-model.md"
+    )
+
+
+def _read_configs(listing: TopicListing, names: Collection[str]) -> dict[str, Mapping[str, Any]]:
     asked = [ConfigResource(ResourceType.TOPIC, name) for name in names]
     by_topic = {}
     for resource, answer in listing.admin.describe_configs(asked, request_timeout=RETENTION_SECONDS).items():
         try:
-            by_topic[resource.name] = _retention(answer.result())
+            by_topic[resource.name] = answer.result()
         except KafkaException as error:
             if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                 raise missing_acl("DESCRIBE_CONFIGS", f"topic {resource.name}", listing.where) from None

@@ -131,6 +131,7 @@ class Invocation:
     slot: str | None = None
     disk_sizes: tuple[str, ...] = ()
     project: Project | None = None
+    has_file: bool = True  # False if no file was specified, and the default one does not exist
     _definition: Definition | None = field(default=None, repr=False)
 
     @property
@@ -153,7 +154,9 @@ class Invocation:
         Raises UsageError if -f was given a folder or more than one file.
         """
         if self.several:
-            remedy = "pass one file with -f; only plan, status and watch accept a folder or several files"
+            remedy = (
+                "pass one file with -f; only plan, status, watch and trace accept a folder or several files"
+            )
             raise UsageError(f"{self.command} works on one pipeline", remedy=remedy)
         return self.files[0]
 
@@ -380,7 +383,7 @@ class LazyGroup(click.Group):
     default=[Path("outbox.yaml")],
     show_default=True,
     show_envvar=True,
-    help="Definition file. The plan, status and watch commands also accept a folder or several -f options.",
+    help="Definition file. plan, status, watch and trace also accept a folder or several -f options.",
 )
 @click.option("--connector", metavar="NAME", help="Inspect this connector without a definition file.")
 @click.option(
@@ -428,7 +431,9 @@ def cli(
     if ctx.invoked_subcommand in ("status", "doctor") and not (url or slot or project or has_file):
         url = os.environ.get("OUTBOX_CONNECT_URL") or None
 
-    invocation = Invocation(files, as_json, debug, connector, url, command, slot, disk_sizes, project)
+    invocation = Invocation(
+        files, as_json, debug, connector, url, command, slot, disk_sizes, project, has_file
+    )
     ctx.obj = invocation
 
     if project is not None and (invocation.several or invocation.observes or command == "adopt"):

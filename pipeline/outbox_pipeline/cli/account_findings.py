@@ -28,7 +28,10 @@ _MAY_BE_BEHIND: Final = (
 _REWIND: Final = "stop all consumer processes, rewind the consumer, and restart the processes"
 # Advice for the problems that cannot be fixed with a single command.
 _ADVICE: Final = {
-    StateReason.JOB: "start the workers if none are running, or increase --settle to wait longer for them",
+    StateReason.JOB: (
+        "start the workers if none are running, or increase --settle to wait longer for them. "
+        "outboxctl trace shows whether a job has failed"
+    ),
     StateReason.NOT_READ_YET: (
         "start the consumer, or increase --settle to wait longer. If the consumer is running but not "
         "advancing, check its log for an event that keeps failing, and its group for members from another "

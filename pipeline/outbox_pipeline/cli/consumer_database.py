@@ -231,6 +231,7 @@ _COMMON_HEADERS: Final = RecordLayout(
     type=("header:event_type", "header:eventType", "header:type", "header:ce_type"),
     header_encoding="connect_json",
 )
+_NO_EVENTS: Final = Subscription(other_types=Interest.NONE, untyped=Interest.NONE)  # of a plain job queue
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,6 +254,11 @@ class AuditedConsumer:
     consumer_name: ConsumerName | None = None
 
     @property
+    def is_job_queue(self) -> bool:
+        """Whether this is an application that reads no topics."""
+        return self.reference is not None and self.group is None
+
+    @property
     def names(self) -> list[str]:
         """The consumer names to filter rows by. An empty list selects all rows."""
         return [name for name in (self.name, self.jobs_name) if name]
@@ -266,12 +272,13 @@ def load_audited_consumer(
     topics: tuple[str, ...] = (),
     types: tuple[str, ...] = (),
     id_scope: str | None = None,
+    needs_topics: bool = True,
 ) -> AuditedConsumer:
     """Describe the consumer to audit. Each option that is given overrides the application's own setting.
 
     Raises UsageError if a value is invalid.
     """
-    found = _load_consumer(inbox)
+    found = _load_consumer(inbox, needs_topics=needs_topics)
     reads = found.subscription
     kinds = frozenset(kind.encode(errors="surrogateescape") for kind in types)
     if topics or (consumer and consumer != found.name):
@@ -290,7 +297,7 @@ def load_audited_consumer(
     return replace(found, table=inbox_table or found.table, subscription=reads)
 
 
-def _load_consumer(inbox: str) -> AuditedConsumer:
+def _load_consumer(inbox: str, *, needs_topics: bool) -> AuditedConsumer:
     if not _REFERENCE.fullmatch(inbox):
         dsn = Secret(consumer_dsn(inbox, "--inbox"))
         return AuditedConsumer(dsn, DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS), inbox)
@@ -301,7 +308,7 @@ def _load_consumer(inbox: str) -> AuditedConsumer:
         app.dsn,
         app.table,
         app.name,
-        app._subscription(),
+        app._subscription() if receiver or needs_topics else _NO_EVENTS,
         reference=inbox,
         group=group,
         jobs_name=app._database.consumer,

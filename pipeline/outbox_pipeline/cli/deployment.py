@@ -23,6 +23,7 @@ from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import schema
 from outbox_consumers.loop.offsets import describe_old_events
 from outbox_consumers.loop.stored_groups import StoredGroup, groups_of, read_groups
+from outbox_consumers.loop.topic_listing import describe_truncated
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.account_findings import rewind_reminder, unread_topic_advice
 from outbox_pipeline.cli.options import Entries
@@ -113,6 +114,7 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
             for one in sorted({*owed.events, *owed.partly_lost})
         ],
         "old_events": sum(map(len, old_events.values())),
+        "truncated_topics": rehearsal.truncated_topics,
         "warnings": warnings,
     }
     notes = [output.warning_line(text) for text in warnings]
@@ -220,6 +222,8 @@ def _lines(document: dict[str, Any], old_events: str | None) -> Lines:
         yield Line(_describe_owed(**owed), "note     ", "yellow")
     if old_events:
         yield Line(old_events, "note     ", "yellow")
+    if document["truncated_topics"]:
+        yield Line(describe_truncated(document["truncated_topics"]), "note     ", "yellow")
     if document["rewind"]:
         yield Line(document["rewind"], "to do    ", "yellow")
 

@@ -14,6 +14,7 @@ from outbox_consumers import Consumer
 from outbox_consumers.application import rewind
 from outbox_consumers.application.rewind import RewindPlan, RewindRequest
 from outbox_consumers.application.topics import group_of, open_topics, receiver_of, type_text
+from outbox_consumers.loop.topic_listing import describe_truncated
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.options import dry_run_option, moment, yes_option
 from outbox_pipeline.cli.output import CommandResult, Lines
@@ -22,7 +23,10 @@ from outbox_pipeline.cli.output import CommandResult, Lines
 @click.command("rewind")
 @click.argument("reference", metavar="MODULE:APP")
 @click.option(
-    "--to", required=True, metavar="TIME", help="Read events again, starting at this time (ISO 8601)."
+    "--to",
+    required=True,
+    metavar="TIME|earliest",
+    help="Read events again, starting at this time (ISO 8601), or at the oldest records.",
 )
 @click.option(
     "--type",
@@ -37,6 +41,7 @@ from outbox_pipeline.cli.output import CommandResult, Lines
     multiple=True,
     help="Apply events of this type again, by removing them from the inbox. Repeatable.",
 )
+@click.option("--forget-all", is_flag=True, help="Apply the events of all types again, as for a read model.")
 @yes_option
 @dry_run_option()
 @pass_invocation
@@ -46,6 +51,7 @@ def rewind_(
     to: str,
     types: tuple[str, ...],
     forget: tuple[str, ...],
+    forget_all: bool,
     yes: bool,
     dry_run: bool,
 ) -> CommandResult:
@@ -57,19 +63,24 @@ def rewind_(
 
     \b
     The command asks for confirmation if:
-      - --forget removes events from the inbox
+      - --forget or --forget-all removes events from the inbox
+      - Kafka has deleted some of the records that are to be applied again
       - the inbox no longer has ids as old as the rewind time
       - several handlers would get old events, some from before their start, and --type is not given
       - a handler would skip the events that an earlier handler of its type has applied
     """
-    since = moment(to, "--to")
+    if forget_all and (types or forget):
+        raise UsageError("--forget-all concerns all types", remedy="leave it out, or --type and --forget")
+    since = rewind.EARLIEST if to == "earliest" else moment(to, "--to")
     if since is None or since > datetime.now(UTC):
         raise UsageError(f"--to {to} is in the future", remedy="a time without an offset is taken as UTC")
     app = consumer_database.load_application(reference)
     consumer = receiver_of(app)
     if consumer is None:
         raise UsageError(f"{app!r} has no topics", remedy="specify an application that reads from Kafka")
-    request = RewindRequest(since, _handled_types(consumer, forget), _handled_types(consumer, types))
+    request = RewindRequest(
+        since, _handled_types(consumer, forget), _handled_types(consumer, types), forget_all
+    )
     with (
         consumer_database.open_inbox_session(app.dsn.value, "rewind", app.table) as conn,
         open_topics(consumer) as topics,
@@ -116,9 +127,23 @@ def _listed(types: Iterable[bytes]) -> str:
     return ", ".join(sorted(map(type_text, types)))
 
 
+def _forgotten_types(request: RewindRequest) -> str:
+    return "events of all types" if request.forgets_all else _listed(request.forgotten)
+
+
 def _confirm(invocation: Invocation, plan: RewindPlan, forgotten: int) -> None:
     """Ask about everything that the rewind does beyond delivering missing events."""
     request = plan.request
+    truncated = sorted({move.topic for move in plan.moves if move.truncated})
+    if truncated and _forgotten_types(request):
+        _require_choice(
+            invocation,
+            f"Kafka no longer has the beginning of {some_of(truncated)}, so the result would be incomplete",
+            [
+                "to rebuild a read model, load its source rows again: see docs/how-to/read-model.md",
+                "to apply only the remaining events, add --yes",
+            ],
+        )
     if left := plan.left_by_earlier_handler:
         _require_choice(
             invocation,
@@ -129,7 +154,7 @@ def _confirm(invocation: Invocation, plan: RewindPlan, forgotten: int) -> None:
                 "if it has, for example in an earlier backfill, or does not need them, add --yes",
             ],
         )
-    if plan.from_before_start and plan.receivers > 1 and not request.only:
+    if plan.from_before_start and plan.receivers > 1 and not (request.only or request.forgets_all):
         _require_choice(
             invocation,
             f"{plan.receivers} handlers would get old events, and those of "
@@ -137,9 +162,8 @@ def _confirm(invocation: Invocation, plan: RewindPlan, forgotten: int) -> None:
             ["to rewind only some handlers, add --type for each", "to rewind all of them, add --yes"],
         )
 
-    if request.forgotten:
-        question = f"Apply {forgotten:,} {_listed(request.forgotten)} events again?"
-        invocation.confirm(question, "rewind --forget", yes=False)
+    if types := _forgotten_types(request):
+        invocation.confirm(f"Apply {forgotten:,} {types} again?", "rewind --forget", yes=False)
     elif plan.too_old:
         invocation.confirm("Rewind beyond the inbox's retention period?", "this rewind", yes=False)
 
@@ -153,11 +177,12 @@ def _plan_lines(plan: RewindPlan, forgotten: int) -> Lines:
     rows = [[f"{move.topic}/{move.partition}", str(move.current), str(move.target)] for move in plan.moves]
     yield from output.table(rows, ["PARTITION", "OFFSET", "NEW OFFSET"])
     yield ""
-    yield f"events since {plan.request.moment:%Y-%m-%d %H:%M:%S} UTC:"
+    since = plan.request.moment
+    yield "all events:" if since == rewind.EARLIEST else f"events since {since:%Y-%m-%d %H:%M:%S} UTC:"
     for new_type, count in plan.new.most_common():
         yield f"  {count:,} {new_type or 'without a type'} to handle for the first time"
 
-    types = _listed(plan.request.forgotten)
+    types = _forgotten_types(plan.request)
     if types:
         yield f"  {forgotten:,} {types} to forget and apply again, discarded dead letters included"
     if plan.to_read_again:
@@ -171,7 +196,9 @@ def _plan_lines(plan: RewindPlan, forgotten: int) -> Lines:
 
 def _warnings(consumer: Consumer, plan: RewindPlan) -> Iterator[str]:
     truncated = [f"{move.topic}/{move.partition}" for move in plan.moves if move.truncated]
-    if truncated:
+    if truncated and plan.request.moment == rewind.EARLIEST:
+        yield describe_truncated(sorted({move.topic for move in plan.moves if move.truncated}))
+    elif truncated:
         yield (
             f"Kafka may not reach back that far: the oldest remaining records of {some_of(truncated)} are "
             "not older than that time. Use outboxctl replay to republish events that are still in the outbox"

@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
+import os
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from contextlib import suppress
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Any
 
 import click
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.definition_file.loading import load_all
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_consumers.application import account
 from outbox_consumers.application.account import ConsumerProgress, InboxEntry, StateReason, StoredConsumer
-from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
+from outbox_consumers.application.stored_jobs import find_jobs
+from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation, trace_chain
 from outbox_pipeline.cli.account import AuditedInbox
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, load_audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.operations.trace import Trace, Wanted, trace
+from outbox_pipeline.operations.trace import Trace, Traces, Wanted, trace
 from outbox_pipeline.reconciliation import Outcome
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.kafka.topic_reader import text
@@ -34,11 +39,18 @@ _OUTCOMES = {
     Outcome.DELIVERED: "delivered according to the checkpoint, but no record was found: run outboxctl audit",
 }
 _COPIES_SHOWN = 5
+MAX_LIMIT = 1000
 
 
 @click.command("trace")
 @click.argument("event_id", metavar="[ID]", required=False)
 @click.option("--key", help="Trace the newest events with this aggregate id instead of a single event.")
+@click.option(
+    "--correlation",
+    metavar="ID",
+    help="Show the chain of events and jobs with this correlation id, which by default is the id of the "
+    "first event. This reads the whole of each outbox and job table.",
+)
 @click.option("--aggregate-type", metavar="TYPE", help="Only events of this aggregate type.")
 @click.option(
     "--since",
@@ -47,16 +59,16 @@ _COPIES_SHOWN = 5
 )
 @click.option(
     "--limit",
-    type=click.IntRange(1, 1000),
-    default=10,
-    show_default=True,
-    help="With --key: number of events to trace.",
+    type=click.IntRange(1, MAX_LIMIT),
+    help="Number of events, and of jobs, to trace.  [default: 10, with --correlation 1000]",
 )
 @click.option(
     "--inbox",
+    "inboxes",
+    multiple=True,
     metavar="MODULE:APP|DSN|@FILE",
     help="Also look in a consumer's inbox. Specify the consumer's application (module:attribute) or "
-    "database (DSN).",
+    "database (DSN). Repeatable.",
 )
 @click.option("--inbox-table", help="Name of the inbox table, with or without a schema.  [default: inbox]")
 @click.option(
@@ -72,46 +84,121 @@ def trace_(
     /,
     event_id: str | None,
     since: str | None,
-    inbox: str | None,
+    inboxes: tuple[str, ...],
     inbox_table: str | None,
     timeout: float,
+    limit: int | None,
     **conditions: Any,
 ) -> CommandResult:
     """Trace an event from the outbox through Kafka to its consumers.
 
     Prints one line for each stage, and one for each consumer group listed in watch.groups. Changes nothing.
-    An event can be found even after its row was pruned, as long as Kafka retains the record.
+    An event can be found even after its row was pruned, as long as Kafka retains the record. To follow a
+    chain through several services, pass each definition with -f, and each consumer or job queue with --inbox.
 
-    Exits 0 if an event was found, 1 if no event was found, 5 if an event is missing from Kafka, and 6 if
+    Exits 0 if an event or job was found, 1 if none was found, 5 if an event is missing from Kafka, and 6 if
     Kafka does not respond.
     """
-    if (event_id is None) == (conditions["key"] is None):
-        raise UsageError("pass either an event id or --key")
-    if inbox_table and not inbox:
+    correlation = conditions["correlation"]
+    if [event_id, conditions["key"], correlation].count(None) != 2:
+        raise UsageError("pass either an event id, --key or --correlation")
+    if inbox_table and not inboxes:
         raise UsageError("--inbox-table needs --inbox", remedy="add --inbox DSN")
     if not _is_text(event_id, *conditions.values()):
         raise UsageError("the id, the key or the aggregate type is not valid text")
-    consumer = load_audited_consumer(inbox, inbox_table=inbox_table) if inbox else None
-    definition, start = invocation.load_definition(), moment(since)
+
+    consumers = [
+        load_audited_consumer(inbox, inbox_table=inbox_table, needs_topics=False)
+        for inbox in dict.fromkeys(inboxes)
+    ]
+    wanted = Wanted(since=moment(since), limit=limit or (MAX_LIMIT if correlation else 10), **conditions)
+    searches, events = list[Traces](), list[Document]()
+    for definition in _load_definitions(invocation, consumers):
+        searches.append(found := _search(definition, wanted, event_id, timeout))
+        events += _documents(definition, found.events, consumers)
+    jobs = [job for consumer in consumers for job in _find_jobs(consumer, wanted, event_id)]
+
+    document = {"events": events, "jobs": jobs, "complete": all(found.complete for found in searches)}
+    if correlation is not None and (events or jobs):
+        document["chain"] = chain = trace_chain.build(events, jobs)
+        lines = trace_chain.lines(chain, events, jobs)
+    else:
+        lines = _lines(events, jobs, searches[0].no_record if searches else "")
+
+    code, notes = _outcome(searches, is_found=bool(events or jobs))
+    if correlation is not None:
+        notes += map(output.hint, _chain_hints(wanted, searches, jobs))
+    return CommandResult(document, lines, code, notes)
+
+
+def _chain_hints(wanted: Wanted, searches: Sequence[Traces], jobs: Sequence[Document]) -> Iterator[str]:
+    if wanted.limit in (
+        *Counter(job["consumer"] for job in jobs).values(),
+        *(len(one.events) for one in searches),
+    ):
+        yield f"only the newest {wanted.limit:,} steps of each pipeline and job queue are shown"
+
+    ids = {event.row.correlation_id for found in searches for event in found.events if event.row}
+    for other in sorted(filter(None, (ids | {job["correlation_id"] for job in jobs}) - {wanted.correlation})):
+        yield excerpt(f"this is only a part of a chain, whose correlation id is {other}")
+
+
+def _load_definitions(invocation: Invocation, consumers: Sequence[AuditedConsumer]) -> Sequence[Definition]:
+    if consumers and all(consumer.is_job_queue for consumer in consumers) and not invocation.has_file:
+        return []
+    if not invocation.several:
+        return [invocation.load_definition()]
+
+    loaded = load_all(invocation.files, os.environ)
+    for error in loaded.rejected.values():
+        raise error
+    return loaded.definitions
+
+
+def _search(definition: Definition, wanted: Wanted, event_id: str | None, seconds: float) -> Traces:
     with postgres.connect_as_admin(definition, "outboxctl trace") as conn:
         shape = outbox_shape.read(conn, definition.outbox)
-        wanted = Wanted(None if event_id is None else shape.parse_id(event_id), since=start, **conditions)
-        found = trace(conn, definition, wanted, timeout)
-    inboxes = (
-        _read_inbox_states(consumer, definition, found.events) if consumer else [None] * len(found.events)
-    )
-    events = list(map(_document, found.events, inboxes))
-    code, notes = ExitCode.OK if events else ExitCode.FAILED, []
-    if any(event.outcome is Outcome.MISSING for event in found.events):
-        code = ExitCode.CRITICAL
-    if found.unreachable:
-        code, notes = ExitCode.UNREACHABLE, [output.error_line(str(found.unreachable))]
-    elif not found.complete:
-        notes = [
-            output.hint("not every record was read, so there may be more: narrow --since or raise --timeout")
-        ]
-    lines = _lines(events, found.no_record)
-    return CommandResult({"events": events, "complete": found.complete}, lines, code, notes)
+        if event_id is not None:
+            wanted = replace(wanted, id=shape.parse_id(event_id))
+        if wanted.correlation is not None:
+            with suppress(UsageError):  # the application has chosen the correlation id
+                wanted = replace(wanted, first_id=shape.parse_id(wanted.correlation))
+        return trace(conn, definition, wanted, seconds)
+
+
+def _outcome(searches: Sequence[Traces], *, is_found: bool) -> tuple[ExitCode, list[output.Line]]:
+    if errors := [str(found.unreachable) for found in searches if found.unreachable]:
+        return ExitCode.UNREACHABLE, list(map(output.error_line, errors))
+
+    hint = "not every record was read, so there may be more: narrow --since or raise --timeout"
+    notes = [] if all(found.complete for found in searches) else [output.hint(hint)]
+    if any(event.outcome is Outcome.MISSING for found in searches for event in found.events):
+        return ExitCode.CRITICAL, notes
+    return ExitCode.OK if is_found else ExitCode.FAILED, notes
+
+
+def _find_jobs(consumer: AuditedConsumer, wanted: Wanted, job_id: str | None) -> Iterator[Document]:
+    if wanted.aggregate_type is not None:
+        return
+
+    conditions = {name: getattr(wanted, name) for name in ("key", "correlation", "since", "limit")}
+    with (
+        consumer_database.connect(consumer.dsn.value, "trace", consumer.table) as conn,
+        consumer_database.explaining_inbox_errors(conn, consumer.table),
+    ):
+        jobs = find_jobs(conn, consumer.table, consumer.name, job_id=job_id, **conditions)
+    for job in jobs:
+        yield asdict(job) | {name: _time(getattr(job, name)) for name in ("added_at", "due_at", "ended_at")}
+
+
+def _documents(
+    definition: Definition, events: Sequence[Trace], consumers: Sequence[AuditedConsumer]
+) -> Iterator[Document]:
+    readers = [consumer for consumer in consumers if not consumer.is_job_queue]
+    states = [_read_inbox_states(consumer, definition, events) for consumer in readers if events]
+    for event, *of_inboxes in zip(events, *states, strict=True):
+        inbox = [state for of_inbox in of_inboxes for state in of_inbox] if consumers else None
+        yield {"pipeline": definition.pipeline} | _document(event, inbox)
 
 
 def _is_text(*values: object) -> bool:
@@ -121,7 +208,7 @@ def _is_text(*values: object) -> bool:
 
 def _read_inbox_states(
     consumer: AuditedConsumer, definition: Definition, events: Sequence[Trace]
-) -> Sequence[list[Document] | None]:
+) -> Sequence[list[Document]]:
     with consumer_database.connect(consumer.dsn.value, "trace", consumer.table) as conn:
         inbox = AuditedInbox(conn, consumer, definition)
         topics = {record.topic for event in events for record in event.records}
@@ -193,8 +280,8 @@ def _time(at: datetime | None) -> str | None:
     return at.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z") if at else None
 
 
-def _lines(events: Sequence[Document], no_record: str) -> Lines:
-    if not events:
+def _lines(events: Sequence[Document], jobs: Sequence[Document], no_record: str) -> Lines:
+    if not (events or jobs):
         yield "not found: no such row" + (f"; on Kafka: {no_record}" if no_record else "")
     for event in events:
         named = [event["id"], event["event_type"], event["key"] is not None and f"key {event['key']}"]
@@ -202,6 +289,9 @@ def _lines(events: Sequence[Document], no_record: str) -> Lines:
         stages = list(_stages(event, no_record))
         for stage, state in stages:
             yield excerpt(f"  {stage.ljust(max(len(name) for name, _ in stages))}  {state}")
+    for job in jobs:
+        yield excerpt(f"job {job['id']}  {job['type']}  key {job['key']}".removesuffix("  key "))
+        yield excerpt(f"  {trace_chain.describe_job(job)}")
 
 
 def _stages(event: Document, no_record: str) -> Iterator[tuple[str, str]]:
@@ -223,11 +313,7 @@ def _stages(event: Document, no_record: str) -> Iterator[tuple[str, str]]:
     for group in event["groups"]:
         yield f"group {group['name']}", _READ[group["read"]]
     for one in event["inbox"] or ():
-        words = StateReason(one["reason"]).words if one["reason"] else "not in the inbox"
-        state = words + (f" at {one['at']}" if one["at"] else "")
-        error = " ".join(one["error"].split())
-        failure = f" after {count(one['attempts'], 'failed attempt')}: {error}" if error else ""
-        yield f"inbox {one['consumer'] or ''}".strip(), state + failure
+        yield f"inbox {one['consumer'] or ''}".strip(), trace_chain.describe_state(one)
 
 
 def _records(records: Sequence[Document], delay: float | None) -> str:

@@ -48,10 +48,12 @@ COPIES_KEPT: Final = 1000
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """The events to trace: one id, or the newest `limit` events of a key."""
+    """The events to trace: one id, or the newest `limit` events of a key or of a correlation id."""
 
     id: EventId | None = None
     key: str | None = None
+    correlation: str | None = None
+    first_id: EventId | None = None  # `correlation` as an id, because the first event of a chain lacks it
     aggregate_type: str | None = None
     since: datetime | None = None
     limit: int = 10
@@ -71,6 +73,8 @@ class Written:
     transaction: int | None
     relayed_at: datetime | None
     refused: str | None  # why the relay can never publish it
+    correlation_id: str | None
+    causation_id: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +115,7 @@ def trace(conn: Connection, definition: Definition, wanted: Wanted, seconds: flo
         Trace(row.id, outbox_shape.packed_value(shape.id_kind, shape.parse_id(row.id)), row)
         for row in _read_rows(conn, definition, shape, wanted)
     ]
-    if not definition.has_kafka:
+    if not definition.has_kafka or (wanted.correlation is not None and not events):
         return Traces(tuple(events), "")
     try:
         with open_record_search(definition.kafka, seconds) as search:
@@ -132,10 +136,11 @@ def _read_rows(conn: Connection, definition: Definition, shape: OutboxShape, wan
     names, null, found = relay_names(definition), sql.NULL, dict[str, Written]()
     standard = {name: sql.Identifier(name) for name in ("aggregate_type", "aggregate_id", "event_type")}
     standard |= {name: sql.Identifier(name) for name in ("id", "occurred_at", "position", "cause")}
+    causes = dict.fromkeys(("correlation_id", "causation_id"), null) if shape.live else {}
     tables: dict[str, Mapping[str, sql.Composable]] = {
         names.outbox: {},
         names.history: {"relayed_at": sql.Identifier("relayed_at")},
-        names.dead_letter: standard,
+        names.dead_letter: {**standard, **causes},
     }
     for table, columns in tables.items():
         places = {"table": names.qualified(table), "relayed_at": null, "cause": null, **columns}

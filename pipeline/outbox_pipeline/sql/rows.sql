@@ -189,13 +189,14 @@ FROM unnest(%(tables)s::text[]) AS name,
     LATERAL (SELECT name::regclass AS relid UNION SELECT relid FROM pg_partition_tree(name::regclass)) AS member
 
 -- name: trace_read_rows
--- Read the newest rows with an id or a key, and the transactions that wrote them; reads the whole table unless an id is given.
+-- Read the newest rows with an id, a key or a correlation id, and the transactions that wrote them; reads the whole table unless an id is given.
 SELECT
     {id}::text, {aggregate_type}, {aggregate_id}, {event_type}::text, {occurred_at}, {position},
-    o.xmin::text::bigint, {relayed_at}::timestamptz, {cause}::text
+    o.xmin::text::bigint, {relayed_at}::timestamptz, {cause}::text, {correlation_id}::text, {causation_id}::text
 FROM {table} AS o
 WHERE (%(id)s::{id_type} IS NULL OR {id} = %(id)s::{id_type})
     AND (%(key)s::text IS NULL OR {aggregate_id} = %(key)s)
+    AND (%(correlation)s::text IS NULL OR {correlation_id}::text = %(correlation)s OR {id} = %(first_id)s::{id_type})
     AND (%(aggregate_type)s::text IS NULL OR {aggregate_type} = %(aggregate_type)s)
     AND coalesce({occurred_at} >= %(since)s::timestamptz, true)
 ORDER BY 6 DESC, 5 DESC

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -113,6 +114,21 @@ def test_audit_and_status_report_dead_letters_until_they_are_retried(shop: Shop)
     assert "applied 7" in shop.audit(app, 0)
     assert "warning" not in shop.status(0)
     shop.bench.applied_once()
+
+
+def test_audit_returns_as_soon_as_the_last_job_is_done(shop: Shop) -> None:
+    shop.write("Placed")
+    kafka = {"bootstrap.servers": shop.bench.server.kafka, "group.id": shop.bench.topic}
+    durable = DurableInbox("billing", dsn=shop.bench.dsn, kafka=kafka, topics=[shop.bench.topic])
+    durable.handler("Placed")(lambda conn, event: time.sleep(2) or write_effect(conn, event))
+    shop.on_app(durable, "inbox init billing:app")
+
+    async def audit_while_running() -> str:
+        async with durable.running():
+            line = f"-f {shop.definition_file} audit --inbox billing:app --settle 3600"
+            return await asyncio.to_thread(shop.on_app, durable, line)
+
+    assert "applied 1" in asyncio.run(audit_while_running())
 
 
 def handling(shop: Shop, name: str, *types: str, **settings: Any) -> Consumer:
