@@ -42,7 +42,7 @@ DEFAULT = (
     "durable",
     "orm",
 )
-OTHERS = ("audit", "webhooks", "faststream", "exactly-once", "growth")
+OTHERS = ("audit", "webhooks", "faststream", "exactly-once", "growth", "timers")
 # The arguments of `scripts/stack up` and its environment, for parts that do not run on the usual stack.
 OWN_STACKS: dict[str, tuple[tuple[str, ...], dict[str, str]]] = {
     "rabbitmq": (("postgres", "rabbitmq"), {}),
@@ -97,7 +97,8 @@ def _benches(options: argparse.Namespace, codes: Sequence[Code], began: float) -
         print(f"bench {time.monotonic() - began:4.0f} s  {text}", file=sys.stderr, flush=True)
 
     chosen = [part for part in PARTS if part in (options.only or DEFAULT)]
-    usual = ("postgres",) if chosen == ["jobs"] else ()  # all servers, unless Kafka is not needed
+    needs_kafka = not set(chosen) <= {"jobs", "timers"}
+    usual = () if needs_kafka else ("postgres",)
     for (words, environ), parts in groupby(chosen, lambda part: OWN_STACKS.get(part, (usual, {}))):
         with started(options.name, words, environ) as servers:
             bench = Bench(servers, codes, log, options.scale, options.rounds, options.warm_up)
