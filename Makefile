@@ -2,7 +2,7 @@
 .DEFAULT_GOAL := help
 STACK ?= local
 
-.PHONY: help install demo docs reference check test test-slow test-matrix test-upstream lint bench compose-test soak alerts lock pin-images dist image sbom clean
+.PHONY: help install demo example docs reference check test test-slow test-matrix test-upstream lint bench compose-test soak alerts lock pin-images dist image sbom clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -14,6 +14,9 @@ install: .venv/installed ## create .venv with pinned versions and outboxctl
 
 demo: install ## 10,000 orders through the whole pipeline, processes killed meanwhile, event ids compared (STACK=local|compose)
 	@scripts/demo --stack $(STACK)
+
+example: install ## two services with a saga and a read model (examples/saga)
+	@scripts/example
 
 docs: install ## build the documentation site into build/docs; warnings and broken links are errors
 	@scripts/docs
