@@ -23,7 +23,7 @@ from support.example_services import ExampleService
 from support.kept_sessions import query
 from support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 PAGE = "how-to/read-model"
 STATES, PSYCOPG, SQLALCHEMY, DJANGO, SEARCH = pages.code(PAGE, "python")

@@ -186,16 +186,17 @@ class KeyQueues:
         if not new:
             return []
 
-        cursor = cursor_of(conn)
-        queues = list(dict.fromkeys(queue for _, queue in new))
-        head_rows = self._run(cursor, "durable_find_heads", queues=queues).fetchall()
-        heads = {queue: head for queue, (head,) in zip(queues, head_rows, strict=True) if head is not None}
+        queues, positions = list(dict.fromkeys(queue for _, queue in new)), [position for position, _ in new]
+        lock_new = self._bound(conn, "durable_lock_jobs", positions=positions, are_new=True)
+        cursor = execute_together(conn, [lock_new, self._bound(conn, "durable_find_heads", queues=queues)])
+        locked: dict[int, bool] = dict(cursor.fetchall())
+        cursor.nextset()
+        heads = {queue: head for queue, (head,) in zip(queues, cursor, strict=True) if head is not None}
 
-        positions = [position for position, _ in new]
-        locking = self._run(
-            cursor, "durable_lock_jobs", positions=[*positions, *heads.values()], new=positions
-        )
-        locked: dict[int, bool] = dict(locking.fetchall())
+        if heads:
+            locked |= self._run(
+                cursor, "durable_lock_jobs", positions=[*heads.values()], are_new=False
+            ).fetchall()
 
         decided = place_jobs(new, heads, locked)
         changes = {

@@ -153,12 +153,12 @@ WHERE position = ANY(%(positions)b::bigint[])
 SELECT set_config('application_name', %(label)s, false)
 
 -- name: durable_lock_jobs
--- Lock these new jobs and heads, so that nobody can finish or cancel them during this transaction.
--- Returns those that were locked. Jobs that another transaction has locked are skipped.
+-- Lock these new jobs, or these heads, so that nobody can finish or cancel them during this transaction.
+-- Returns those that were locked. Jobs that another transaction has locked are skipped. For ||, see durable_make_due_ready.
 SELECT position, state = 'leased' AS leased
 FROM {job}
 WHERE position = ANY(%(positions)b::bigint[])
-  AND CASE WHEN position = ANY(%(new)b::bigint[]) THEN state = 'new' ELSE state IN ('ready', 'later', 'leased') END
+  AND state || '' = ANY(CASE WHEN %(are_new)s::boolean THEN ARRAY['new'] ELSE ARRAY['ready', 'later', 'leased'] END)
 FOR UPDATE SKIP LOCKED
 
 -- name: durable_lock_unstarted

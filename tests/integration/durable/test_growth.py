@@ -19,11 +19,13 @@ TAKES = 30
 STATEMENTS = ("durable_read_new", "durable_make_due_ready", "durable_take")
 MANY = sized(50_000, 1_000_000)
 BLOCKS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname LIKE 'inbox_job%'"
+HOT = r"'\000hot'::bytea"  # the queue of the key "hot"
 # Rows in each state that receiving, sorting and failing leave behind.
 FILL = """
 INSERT INTO inbox_job (consumer, state, queue, priority, due_at, event_id, event_type, topic, partition,
-                       "offset", headers)
-SELECT 'billing', {state}, {queue}, 0, {due}, gen_random_uuid(), 'Work', '', 0, 0, '[]'
+                       "offset", key, headers)
+SELECT 'billing', {state}, {queue}, 0, {due}, gen_random_uuid(), 'Work', '', 0, 0,
+       substr({queue}::bytea, 2), '[]'
 FROM generate_series(1, {count}) AS n
 """
 
@@ -31,7 +33,7 @@ FROM generate_series(1, {count}) AS n
 def fill(jobs_db: JobDatabase, count: int, shape: str) -> None:
     """Add rows: waiting behind one hot key, due in a day, or ready."""
     if shape == "hot":  # all of one key
-        jobs_db.run(FILL.format(state="'waiting'", queue="'hot'::bytea",
+        jobs_db.run(FILL.format(state="'waiting'", queue=HOT,
                             due="now()", count=count))  # fmt: skip
     elif shape == "later":
         jobs_db.run(FILL.format(state="'later'", queue="NULL", due="now() + interval '1 day'", count=count))
@@ -94,7 +96,7 @@ def test_finishing_a_job_stays_cheap_after_an_empty_job_table_grows(jobs_db: Job
                 assert conn.execute("SHOW enable_seqscan").fetchone() == ("on",)
             return int(after - before)
 
-        jobs_db.run(FILL.format(state="'new'", queue="'hot'::bytea", due="now()", count=TAKES))
+        jobs_db.run(FILL.format(state="'new'", queue=HOT, due="now()", count=TAKES))
         small = max(blocks_to_end_the_head() for _ in range(TAKES - 2))
         fill(jobs_db, 20_000, "hot")
         assert max(blocks_to_end_the_head() for _ in range(5)) < small + 30

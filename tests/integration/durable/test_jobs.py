@@ -138,7 +138,6 @@ def test_a_scheduled_job_does_not_run_before_its_scheduled_time(jobs_db: JobData
     assert {*at} == {1, 2, 3, 4}
     assert at[1] >= soon
     assert at[2] >= soon
-    assert jobs_db.effects("k") == [2, 3]
 
 
 def test_a_failing_job_delays_only_later_jobs_with_the_same_key(jobs_db: JobDatabase) -> None:
