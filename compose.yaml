@@ -324,7 +324,7 @@ services:
   # A broker for `outboxctl relay`: amqp://outbox@127.0.0.1:25673/, management at http://127.0.0.1:25675/.
   rabbitmq:
     <<: *unprivileged
-    image: rabbitmq:4.1-management
+    image: rabbitmq:4.2-management
     profiles: [rabbitmq]
     user: rabbitmq
     hostname: rabbitmq  # the data is stored under the node's name

@@ -16,6 +16,7 @@ concurrency:
 env:
   # Ubuntu 24.04 denies Chromium its sandbox. The browser opens only the tests' own pages on 127.0.0.1.
   OUTBOX_TEST_BROWSER_SANDBOX: "off"
+  PYTHON: python3  # that of setup-python; scripts/install would prefer /usr/bin/python3
 
 jobs:
   # Together these jobs run every test of both tiers once, which tests/integration/stack/test_ci.py checks.

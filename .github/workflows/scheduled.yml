@@ -11,6 +11,7 @@ permissions:
 env:
   # Ubuntu 24.04 denies Chromium its sandbox. The browser opens only the tests' own pages on 127.0.0.1.
   OUTBOX_TEST_BROWSER_SANDBOX: "off"
+  PYTHON: python3  # that of setup-python; scripts/install would prefer /usr/bin/python3
 
 jobs:
   long:
