@@ -474,7 +474,7 @@ class DurableInbox(JobApplication):
 
         Runs in the caller's transaction.
         """
-        count = dead_letter.retry(conn, [job.position for job in jobs], self.table, kind=JOB)
+        count = len(dead_letter.retry(conn, [job.position for job in jobs], self.table, kind=JOB))
         self._writer.notify(conn)
         return count
 
@@ -483,7 +483,7 @@ class DurableInbox(JobApplication):
 
         Their ids stay in the inbox, so a redelivery is still treated as a duplicate.
         """
-        return dead_letter.discard(conn, [job.position for job in jobs], self.table, JOB)
+        return len(dead_letter.discard(conn, [job.position for job in jobs], self.table, JOB))
 
     def repair(self, conn: psycopg.Connection[Any]) -> int:
         """Repair the job queue after its rows were deleted or changed by hand.

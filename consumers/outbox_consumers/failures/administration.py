@@ -63,8 +63,8 @@ def read_whole(
 
 def retry(
     conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str, rate: float = 0
-) -> None:
-    """Queue the dead letters and dead jobs in `entries` for another attempt.
+) -> list[dict[str, Any]]:
+    """Queue the dead letters and dead jobs in `entries` for another attempt. Returns those still there.
 
     Does not commit. Consumers pick up the entries about a second after the caller commits. Entries
     with the same key keep their order.
@@ -73,17 +73,19 @@ def retry(
 
     `rate` is the number of entries to release to consumers per second, or 0 for no limit.
     """
-    for kind, positions in _positions(entries):
-        dead_letter.retry(conn, positions, table, rate, kind)
+    changed = {kind: dead_letter.retry(conn, one, table, rate, kind) for kind, one in _positions(entries)}
+    return [entry for entry in entries if entry["position"] in changed[entry["kind"]]]
 
 
-def discard(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str) -> None:
-    """Delete the dead letters and permanently failed jobs listed in `entries`.
+def discard(
+    conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str
+) -> list[dict[str, Any]]:
+    """Delete the dead letters and dead jobs in `entries`, and return those that still were.
 
     Their ids stay in the inbox, marked as discarded. Does not commit.
     """
-    for kind, positions in _positions(entries):
-        dead_letter.discard(conn, positions, table, kind)
+    changed = {kind: dead_letter.discard(conn, one, table, kind) for kind, one in _positions(entries)}
+    return [entry for entry in entries if entry["position"] in changed[entry["kind"]]]
 
 
 def _positions(entries: Sequence[dict[str, Any]]) -> Iterator[tuple[str, list[int]]]:

@@ -7,9 +7,11 @@ adds the event's id to the inbox.
 from __future__ import annotations
 
 import logging
+import re
 from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Protocol
@@ -329,6 +331,7 @@ class DeadLetterFilter:
     id_or_key: str | None = None
     jobs_name: str | None = None
     topic: str | None = None
+    ignores_case: bool = False  # of `event_type`
 
 
 def find(
@@ -345,33 +348,46 @@ def find(
     of their last failure. Other rows are ordered by position. If `whole` is false, long keys and types are
     truncated.
     """
+    rows = psycopg.Cursor(conn, row_factory=dict_row)
+    values = _filter_values(conn, wanted, kind) | {"whole": whole}
+    return rows.execute(sql.of(table)["list_failed"], values, prepare=False).fetchall()
+
+
+def count(conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, kind: str) -> int:
+    """Return how many rows `find` would return."""
+    statement = b"SELECT count(*) FROM (" + sql.of(table)["list_failed"] + b") AS found"
+    values = _filter_values(conn, wanted, kind) | {"whole": False}
+    ((found,),) = cursor_of(conn).execute(statement, values, prepare=False)
+    return int(found)
+
+
+def _filter_values(conn: psycopg.Connection[Any], wanted: DeadLetterFilter, kind: str) -> dict[str, object]:
     after = {EVENT: wanted.after.letter, JOB: wanted.after.job, PARKED: wanted.after.job - RETRY_SHIFT}
-    values = asdict(wanted) | {
+    return asdict(wanted) | {
         "key": None if wanted.key is None else wanted.key.encode(),
         "id_or_key": None if wanted.id_or_key is None else wanted.id_or_key.encode(),
-        "as_id": _as_id(wanted.id_or_key),
+        "id_start": _as_start_of_id(wanted.id_or_key),
         "event_type": wanted.event_type and storable(wanted.event_type, conn),
         "error": wanted.error and storable(wanted.error, conn),
         "after": after[kind],
         "after_time": EPOCH + timedelta(microseconds=wanted.after.job_microseconds),
+        "kind": kind,
+        "suffix": sql.PARKED_SUFFIX,
     }
 
-    statement = sql.of(table)["list_failed"]
-    values |= {"kind": kind, "whole": whole, "suffix": sql.PARKED_SUFFIX}
-    return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
 
-
-def _as_id(text: str | None) -> UUID | None:
-    try:
-        return None if text is None else UUID(text.strip())
-    except ValueError:
-        return None
+def _as_start_of_id(text: str | None) -> str | None:
+    """Return the text as PostgreSQL spells an id, or None if it is too short to be meant as one."""
+    start = (text or "").strip().lower()
+    with suppress(ValueError):
+        return str(UUID(start))
+    return start if re.fullmatch("[0-9a-f]{8}[0-9a-f-]*", start) else None
 
 
 def retry(
     conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float = 0, kind: str = EVENT
-) -> int:
-    """Queue dead letters for another attempt, and return how many were queued. Does not commit.
+) -> set[int]:
+    """Queue dead letters for another attempt, and return the positions of those that still were. No commit.
 
     The dead letters are deleted, and their events are parked ahead of any later events with the same key. The
     consumer handles them in order, and counts their attempts from zero. `rate` limits how many events become
@@ -382,17 +398,16 @@ def retry(
     """
     statement = sql.of(table)["retry_dead_letters" if kind == EVENT else "durable_retry_dead"]
     values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
-    return (
-        cursor_of(conn)
-        .execute(statement, values | {"shift": RETRY_SHIFT, "suffix": sql.PARKED_SUFFIX})
-        .rowcount
-    )
+    rows = cursor_of(conn).execute(statement, values | {"shift": RETRY_SHIFT, "suffix": sql.PARKED_SUFFIX})
+    return {position for (position,) in rows}
 
 
-def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, kind: str = EVENT) -> int:
-    """Delete the dead letters or dead jobs at `positions`, and return how many were deleted.
+def discard(
+    conn: psycopg.Connection[Any], positions: Sequence[int], table: str, kind: str = EVENT
+) -> set[int]:
+    """Delete the dead letters or dead jobs at `positions`, and return the positions of those that existed.
 
     The event ids stay in the inbox, marked as discarded, so a redelivery is skipped. Does not commit.
     """
     statement = sql.of(table)["discard_dead_letters" if kind == EVENT else "durable_discard"]
-    return cursor_of(conn).execute(statement, {"positions": list(positions)}).rowcount
+    return {position for (position,) in cursor_of(conn).execute(statement, {"positions": list(positions)})}

@@ -15,12 +15,15 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
+from uuid import UUID
 
 import psycopg
 from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
 from outbox_connectors.shared.clients.drivers import Rows, Steps
+from outbox_connectors.shared.text.formatting import count
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_consumers import sql
 from outbox_consumers.errors import IncompatiblePayload
 from outbox_consumers.event import Event
@@ -225,13 +228,35 @@ def _fence(parked: ParkedEvent) -> dict[str, int]:
 # -- Administration: retry, discard ------------------------------------------------------------------------
 
 
-def retry(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str) -> None:
+@dataclass(frozen=True, slots=True)
+class Retried:
+    """The entries that get an attempt now, and the id of the event that each of the others waits for."""
+
+    entries: Sequence[dict[str, Any]]
+    awaited: Sequence[UUID] = ()
+
+    def describe_waiting(self) -> str:
+        """Say why some of the events are not tried now, or return "" if all are."""
+        if not self.awaited:
+            return ""
+        ids = some_of([str(one) for one in dict.fromkeys(self.awaited)])
+        waiting = count(len(self.awaited), "parked event waits", "parked events wait")
+        return f"{waiting} for an earlier one with the same key. First retry or discard {ids}"
+
+
+def retry(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str) -> Retried:
     """Schedule the parked events in `entries` for an immediate retry, in order per key. Does not commit.
 
-    Events that are being handled or are locked are skipped.
+    Events that are being handled, are locked or are gone are left out of the result.
     """
     values = {"positions": [entry["position"] for entry in entries]}
-    cursor_of(conn).execute(sql.of(table)["parked_retry"], values)
+    awaited = dict[int, UUID | None](
+        cursor_of(conn).execute(sql.of(table)["parked_retry"], values).fetchall()
+    )
+    free = {position for position, head in awaited.items() if head is None}
+    return Retried(
+        [entry for entry in entries if entry["position"] in free], list(filter(None, awaited.values()))
+    )
 
 
 def discard(

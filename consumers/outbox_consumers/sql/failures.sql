@@ -68,11 +68,11 @@ CREATE TABLE IF NOT EXISTS {member} (
 -- name: discard_dead_letters
 -- Delete dead letters permanently. Their claims stay in the inbox, marked as discarded, so the events are not handled again.
 WITH deleted AS (
-    DELETE FROM {dead_letter} WHERE position = ANY(%(positions)s) RETURNING consumer, event_id
+    DELETE FROM {dead_letter} WHERE position = ANY(%(positions)s) RETURNING position, consumer, event_id
 ), marked AS (
     UPDATE {inbox} SET discarded_at = now() WHERE (consumer, event_id) IN (SELECT consumer, event_id FROM deleted)
 )
-SELECT event_id FROM deleted
+SELECT position FROM deleted
 
 -- name: read_discarded_ids
 -- Read the ids of the events that a person has discarded, which the consumer will not handle again.
@@ -123,11 +123,11 @@ FROM (
        OR %(kind)s = 'parked' AND right(consumer, length(%(suffix)s)) = %(suffix)s AND position > %(after)s
 ) AS failed
 WHERE (%(consumer)s::text IS NULL OR consumer IN (%(consumer)s, %(jobs_name)s::text))
-  AND (%(event_type)s::text IS NULL OR event_type = %(event_type)s)
+  AND (%(event_type)s::text IS NULL OR event_type = %(event_type)s OR %(ignores_case)s AND lower(event_type) = lower(%(event_type)s))
   AND (%(topic)s::text IS NULL OR topic = %(topic)s)
   AND (%(key)s::bytea IS NULL OR key = %(key)s)
   AND (%(event_id)s::uuid IS NULL OR event_id = %(event_id)s)
-  AND (%(id_or_key)s::bytea IS NULL OR key = %(id_or_key)s OR event_id = %(as_id)s::uuid)
+  AND (%(id_or_key)s::bytea IS NULL OR key IN (%(id_or_key)s, btrim(%(id_or_key)s, ' ')) OR starts_with(event_id::text, %(id_start)s::text))
   AND (%(since)s::timestamptz IS NULL OR last_failed_at >= %(since)s)
   AND (%(error)s::text IS NULL OR position(%(error)s IN split_part(error, chr(10), 1)) > 0)
   AND (%(position)s::bigint IS NULL OR position = %(position)s)
@@ -149,6 +149,7 @@ SELECT position - %(shift)s, consumer || %(suffix)s, CASE WHEN queue IS NULL THE
        first_failed_at, last_failed_at, event_id, event_type, topic, partition, "offset", key, payload, headers, error
 FROM taken
 CROSS JOIN LATERAL (SELECT convert_to(topic, 'UTF8') || '\x00'::bytea || NULLIF(key, '') AS queue) AS named
+RETURNING position + %(shift)s
 
 -- name: remove_crashed_members
 -- Delete and return the members whose session holds no lock any more: their processes crashed.

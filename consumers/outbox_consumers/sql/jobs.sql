@@ -43,13 +43,13 @@ SELECT consumer, count(*) FROM {worker} WHERE alive_until > now() GROUP BY consu
 -- Delete dead jobs. Their inbox rows stay, marked as discarded, so a job with the same id is not added again.
 -- A job without such a row, such as a webhook delivery, gets one.
 WITH deleted AS (
-    DELETE FROM {job} WHERE state = 'dead' AND position = ANY(%(positions)b::bigint[]) RETURNING consumer, event_id
+    DELETE FROM {job} WHERE state = 'dead' AND position = ANY(%(positions)b::bigint[]) RETURNING position, consumer, event_id
 ), marked AS (
     INSERT INTO {inbox} (event_id, consumer, discarded_at)
     SELECT DISTINCT event_id, consumer, now() FROM deleted
     ON CONFLICT (event_id, consumer) DO UPDATE SET discarded_at = now()
 )
-SELECT event_id FROM deleted
+SELECT position FROM deleted
 
 -- name: durable_enqueue
 -- Queue jobs in the given order. A job without a key is ready at once; one with a key passes the table's trigger, and is then sorted.
@@ -263,6 +263,7 @@ SET state = CASE WHEN queue IS NOT NULL THEN 'new' WHEN due > now() THEN 'later'
     attempts = 0, suspect = false, due_at = due, ended_at = NULL
 FROM again
 WHERE position = place AND state = 'dead'
+RETURNING position
 
 -- name: durable_register
 -- Register a worker with a lease that starts now, and its own database session.

@@ -94,11 +94,18 @@ WHERE position = ANY(ARRAY(
 
 -- name: parked_retry
 -- Make parked events due now, and have the waiting ones sorted again. Skips events that are being handled.
-UPDATE {job}
+-- Returns each with the id of the first event of its queue, if that is an earlier one and is not among them.
+UPDATE {job} AS job
 SET due_at = now(), state = CASE state WHEN 'waiting' THEN 'new' ELSE state END
 WHERE position = ANY(ARRAY(
     SELECT position FROM {job} WHERE position = ANY(%(positions)b::bigint[]) AND state <> 'leased' FOR UPDATE SKIP LOCKED
 ))
+RETURNING position, (
+    SELECT head.event_id
+    FROM {job} AS head
+    WHERE head.consumer = job.consumer AND head.queue = job.queue AND head.state IN ('ready', 'later', 'leased')
+      AND head.position < job.position AND head.position <> ALL(%(positions)b::bigint[])
+)
 
 -- name: parked_sort_again
 -- Have the waiting events of these queues sorted again, because the queues may have lost their heads.

@@ -195,7 +195,7 @@ def retry(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
     with selection.conn.transaction():
         found = selection.find_to_change()
         if not dry_run and found:
-            administration.retry(selection.conn, found, selection.table, rate)
+            found = administration.retry(selection.conn, found, selection.table, rate)
     return selection.changed(found, "retried", dry_run)
 
 
@@ -204,9 +204,10 @@ def _retry_parked(selection: _Selection, rate: float, dry_run: bool) -> CommandR
         raise UsageError("--rate and --parked cannot be used together", remedy="limit the events with --max")
     with selection.conn.transaction():
         events = selection.find_to_change()
-        if not dry_run:
-            parked.retry(selection.conn, events, selection.table)
-    return selection.changed(events, "retried", dry_run)
+        retried = parked.Retried(events) if dry_run else parked.retry(selection.conn, events, selection.table)
+
+    notes = [output.warning_line(retried.describe_waiting())] if retried.awaited else []
+    return replace(selection.changed(list(retried.entries), "retried", dry_run), notes=notes)
 
 
 @dead_letters.command()
@@ -230,7 +231,7 @@ def discard(invocation: Invocation, selection: _Selection, yes: bool, dry_run: b
             if selection.parked:
                 events = parked.discard(selection.conn, events, selection.table)
             else:
-                administration.discard(selection.conn, events, selection.table)
+                events = administration.discard(selection.conn, events, selection.table)
     return selection.changed(events, "discarded", dry_run)
 
 

@@ -103,7 +103,7 @@ def test_retried_dead_letters_are_handled_once_and_in_order(bench: Bench) -> Non
         broken.numbers.clear()
         with bench.database.connect() as conn:
             positions = [letter["position"] for letter in letters(bench)]
-            assert dead_letter.retry(conn, positions, "inbox", rate=0) == 3
+            assert len(dead_letter.retry(conn, positions, "inbox", rate=0)) == 3
         until(lambda: app.counters.unparked == 3)
         bench.send({"n": 1}, key="k", id=bench.sent[1])
         bench.flush()
@@ -156,7 +156,7 @@ def test_a_discarded_dead_letter_is_deleted_and_its_redelivery_is_skipped(bench:
     with running(app):
         until(lambda: app.counters.dead_letters == 1)
         with bench.database.connect() as conn:
-            assert dead_letter.discard(conn, [letters(bench)[0]["position"]], "inbox") == 1
+            assert len(dead_letter.discard(conn, [letters(bench)[0]["position"]], "inbox")) == 1
         bench.send({"n": 0}, id=event_id)
         bench.flush()
         until(lambda: app.counters.duplicates == 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -106,7 +107,7 @@ def listed(page: httpx.Response) -> list[UUID]:
 
 
 def positions(page: httpx.Response) -> list[str]:
-    return re.findall(r'/(-?\d+)/change/"><?[^<]*<small>', page.text)
+    return re.findall(r'/(-?\d+)/change/[^"]*"><?[^<]*<small>', page.text)
 
 
 def is_up(address: str) -> bool:
@@ -140,6 +141,9 @@ def check_filters(site: AdminSite, client: httpx.Client, model: str) -> None:
         ({"q": f" {second}".upper()}, [second]),
         ({"consumer": "mail", "hours": "1"}, [third]),
         ({"error": "50%", "type": "Placed"}, [third]),
+        ({"q": "order-2 ", "type": "placed"}, [second]),
+        ({"q": str(second)[:8]}, [second]),
+        ({"q": str(second)[:7]}, []),
         ({"type": "Paid"}, []),
         ({"q": "\0"}, []),
         ({"after": "9" * 30}, []),
@@ -249,3 +253,70 @@ def test_django_admin_escapes_hostile_text_and_can_discard_rows_across_all_pages
         assert admin.texts("#content h1") == ["Discard 1,200 dead letters?"]
         admin.follow("button[value=discard]")
     assert admin_site.ids(STORED) == set()
+
+
+@pytest.mark.needs("chromium")
+def test_the_second_of_two_overlapping_actions_reports_and_logs_nothing(admin_site: AdminSite) -> None:
+    ids = admin_site.add("deadletter", *(placed(str(number)) for number in range(250)))
+    waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+    with browser_tab() as tab, admin_site.session("retrier") as other, ThreadPoolExecutor(2) as threads:
+        admin = AdminBrowser(tab)
+        tab.emulate(1280, "light")
+        admin.log_in(f"{admin_site.address}/admin/", "all", "secret")
+        admin.follow(".model-deadletter a")
+        admin.click("#action-toggle")
+        assert admin.texts(".question a") == ["Select all 250"]
+        admin.click(".question a")
+        admin.act("discard")
+
+        with psycopg.connect(admin_site.dsn) as conn:  # both requests find the events, and the retry is first
+            conn.execute("LOCK django_admin_log IN SHARE MODE")
+            retrying = threads.submit(post, other, "deadletter/", action="retry", select_across="1")
+            until(lambda: len(query(admin_site.dsn, waiting)) == 1)
+            discarding = threads.submit(admin.follow, "button[value=discard]")
+            until(lambda: len(query(admin_site.dsn, waiting)) == 2)
+
+        discarding.result()
+        assert "250 dead letters will be retried now" in retrying.result().text
+        assert [text.partition(",")[0] for text in admin.texts(".messagelist li")] == [
+            "250 dead letters not discarded"
+        ]
+
+    assert admin_site.ids(DUE) == set(ids)
+    logged = query(admin_site.dsn, "SELECT change_message, count(*) FROM django_admin_log GROUP BY 1")
+    assert logged == [("retry for billing", 250)]
+
+
+def test_an_action_leads_back_to_the_remaining_events_and_names_what_a_parked_one_waits_for(
+    admin_site: AdminSite,
+) -> None:
+    ids = admin_site.add("deadletter", *(placed() for _ in range(102)))
+    with admin_site.session("all") as client:
+        (after,) = re.findall(r'after=([\d-]+)" rel="next"', client.get("deadletter/?type=Placed").text)
+        last_page = f"deadletter/?type=Placed&after={after}"
+        first, second = positions(client.get(last_page))
+        answer = post(
+            client,
+            f"deadletter/{first}/change/?type=Placed&after={after}",
+            action="retry",
+            _selected_action=first,
+        )
+        assert (listed(answer), "1 of 101," in answer.text) == (ids[101:], True)
+        answer = post(client, last_page, action="retry", _selected_action=second)
+        assert (listed(answer), answer.url.query) == (ids[:100], b"type=Placed")
+
+        admin_site.empty()
+        head, _ = admin_site.add("parkedevent", placed("k"), placed("k"))
+        places = positions(client.get("parkedevent/"))
+        in_one_queue = (
+            "UPDATE shop.seen_job SET queue = 'k', state = "
+            "CASE event_id WHEN '%s' THEN state ELSE 'waiting' END"
+        )
+        query(admin_site.dsn, f"{in_one_queue % head} RETURNING 1")
+
+        text = post(client, "parkedevent/", action="retry", _selected_action=places[1]).text
+        assert (f"First retry or discard {head}" in text, "retried now" in text) == (True, False)
+        assert (
+            "2 parked events will be retried now"
+            in post(client, "parkedevent/", action="retry", _selected_action=places).text
+        )

@@ -24,7 +24,9 @@ from django.urls import URLPattern, path, re_path, reverse
 
 from outbox_connectors.errors import OutboxError, UsageError
 from outbox_connectors.shared.text.escaping import escaped, excerpt
+from outbox_connectors.shared.text.formatting import count
 from outbox_consumers.failures.dead_letter import EVENT, JOB, PARKED, DeadLetterFilter, ListCursor
+from outbox_consumers.failures.parked import Retried
 from outbox_pipeline.frameworks.django import failed_events, settings
 from outbox_pipeline.frameworks.django.failed_events import Entry, FailedEvents
 from outbox_pipeline.frameworks.django.models import DeadJob, DeadLetter, FailedEvent, ParkedEvent
@@ -64,6 +66,7 @@ class FilterForm(forms.Form):
             id_or_key=given["q"] or None,
             consumer=given["consumer"] or None,
             event_type=given["type"] or None,
+            ignores_case=True,
             error=given["error"] or None,
             since=datetime.now(UTC) - timedelta(hours=int(given["hours"])) if given["hours"] else None,
             after=ListCursor(*map(int, given["after"].split("-"))) if given["after"] else ListCursor(),
@@ -98,20 +101,27 @@ class FailedEventAdmin(_ModelAdmin):
         if not self.has_view_permission(request):
             raise PermissionDenied
         form = FilterForm(request.GET)
+        filters = request.GET.copy()
+        filters.pop("after", None)
         entries: list[Entry] | None = None  # None: not known
+        total = 0
         try:
             if request.method == "POST":
                 return self._act(request, form.wanted(), request.get_full_path())
             with self._open_events() as events:
                 entries = events.find(replace(form.wanted(), limit=self.list_per_page + 1))
+                total = events.count(replace(form.wanted(), after=ListCursor(), limit=MAX_CHANGED + 1))
         except OutboxError as error:
             self.message_user(request, str(error), messages.ERROR)
             if request.method == "POST":
                 return HttpResponseRedirect(request.get_full_path())
+        if total and not entries:  # an action has emptied the last page
+            return HttpResponseRedirect(f"{request.path}?{filters.urlencode()}")
+
         page = (entries or [])[: self.list_per_page]
-        filters = request.GET.copy()
-        filters.pop("after", None)
         context = {
+            "total": f"{total:,}" if total <= MAX_CHANGED else f"more than {MAX_CHANGED:,}",
+            "on_all_pages": f"all {total:,}" if total <= MAX_CHANGED else f"the oldest {MAX_CHANGED:,}",
             "first_page": filters.urlencode(),
             "title": str(self.opts.verbose_name_plural).capitalize(),
             "form": form,
@@ -128,6 +138,8 @@ class FailedEventAdmin(_ModelAdmin):
         list_url = reverse(
             f"{self.admin_site.name}:{self.opts.app_label}_{self.opts.model_name}_changelist",
         )
+        if request.GET:  # the filter of the list that has linked to this page
+            list_url += f"?{request.GET.urlencode()}"
         try:
             if request.method == "POST":
                 return self._act(request, DeadLetterFilter(position=int(position)), list_url)
@@ -160,10 +172,19 @@ class FailedEventAdmin(_ModelAdmin):
                 return HttpResponseRedirect(return_to)
             if action == "discard" and "confirmed" not in request.POST:
                 return self._ask_to_discard(request, entries)
-            changed = events.retry(entries) if action == "retry" else events.discard(entries)
+            retried = events.retry(entries) if action == "retry" else Retried(())
+            changed = retried.entries if action == "retry" else events.discard(entries)
             self._log(request, action, changed)
-        result = "will be retried now" if action == "retry" else "discarded"
-        self.message_user(request, f"{self._counted(changed)} {result}.", messages.SUCCESS)
+
+        if changed:
+            result = "will be retried now" if action == "retry" else "discarded"
+            self.message_user(request, f"{self._counted(len(changed))} {result}.", messages.SUCCESS)
+        if retried.awaited:
+            self.message_user(request, f"{retried.describe_waiting()}.", messages.WARNING)
+        if others := len(entries) - len(changed) - len(retried.awaited):
+            done = "retried" if action == "retry" else "discarded"
+            text = f"{self._counted(others)} not {done}, because another user or a consumer was first."
+            self.message_user(request, text, messages.WARNING)
         if len(entries) == MAX_CHANGED:
             text = f"Each action is limited to the oldest {MAX_CHANGED:,} events. There may be more."
             self.message_user(request, text, messages.WARNING)
@@ -171,7 +192,7 @@ class FailedEventAdmin(_ModelAdmin):
 
     def _ask_to_discard(self, request: HttpRequest, entries: Sequence[Entry]) -> HttpResponse:
         context = {
-            "title": f"Discard {self._counted(entries)}?",
+            "title": f"Discard {self._counted(len(entries))}?",
             "events": [_summary(entry) for entry in entries[: self.list_per_page]],
             "not_shown": max(0, len(entries) - self.list_per_page),
             "positions": ",".join(str(entry["position"]) for entry in entries),
@@ -198,9 +219,8 @@ class FailedEventAdmin(_ModelAdmin):
         user: Any = request.user  # of the project's own model
         return bool(user.has_perm(f"{self.opts.app_label}.{verb}_{self.opts.model_name}"))
 
-    def _counted(self, entries: Sequence[Entry]) -> str:
-        noun = self.opts.verbose_name if len(entries) == 1 else self.opts.verbose_name_plural
-        return f"{len(entries):,} {noun}"
+    def _counted(self, number: int) -> str:
+        return count(number, str(self.opts.verbose_name), str(self.opts.verbose_name_plural))
 
     def _open_events(self) -> AbstractContextManager[FailedEvents]:
         setting = settings.read()

@@ -12,7 +12,7 @@ from django.db import connections, transaction
 from psycopg.pq import Format
 
 from outbox_connectors.errors import AccessDenied, Failed
-from outbox_consumers.failures import administration, parked
+from outbox_consumers.failures import administration, dead_letter, parked
 from outbox_consumers.failures.dead_letter import PARKED, DeadLetterFilter
 from outbox_pipeline.frameworks.django import tables
 
@@ -40,20 +40,19 @@ class FailedEvents:
         with _use_psycopg_loaders(self.conn):
             return next(administration.read_whole(self.conn, entries, self.table), None)
 
-    def retry(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        """Schedule the entries for an immediate retry, and return them."""
+    def count(self, wanted: DeadLetterFilter) -> int:
+        return dead_letter.count(self.conn, wanted, self.table, self.kind)
+
+    def retry(self, entries: Sequence[Entry]) -> parked.Retried:
+        """Schedule the entries for an immediate retry, apart from those that somebody else has changed."""
         if self.kind == PARKED:
-            parked.retry(self.conn, entries, self.table)
-        else:
-            administration.retry(self.conn, entries, self.table)
-        return entries
+            return parked.retry(self.conn, entries, self.table)
+        return parked.Retried(administration.retry(self.conn, entries, self.table))
 
     def discard(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        """Delete the entries and return them, excluding parked events that were handled in the meantime."""
-        if self.kind == PARKED:
-            return parked.discard(self.conn, entries, self.table)
-        administration.discard(self.conn, entries, self.table)
-        return entries
+        """Delete the entries and return them, apart from those that somebody else has changed."""
+        discard = parked.discard if self.kind == PARKED else administration.discard
+        return discard(self.conn, entries, self.table)
 
 
 @contextmanager
