@@ -22,6 +22,7 @@ from outbox_connectors.value_types import FLAG, SECRET, TEXT, key, none_if_absen
 MAX_SHARDS: Final = 64
 USUAL_REPLICAS: Final = 3
 MIN_IN_SYNC: Final = "min.insync.replicas"
+HEARTBEAT_ROUTER: Final = "outboxHeartbeat"  # the alias of a transformation
 HEARTBEAT_SUFFIX: Final = "_heartbeat"
 
 
@@ -204,7 +205,7 @@ class ConnectorLogin:
         "certificate or the connector is adopted.",
         unless="postgres.connector.ssl.sslcert")
     role_password: Secret = key(SECRET, "",
-        "Password that apply sets for the role, as a SCRAM verifier. It must match the password on the "
+        "Password that apply sets for the role, hashed except on Neon. It must match the password on the "
         "Connect workers. If apply runs as a superuser, it also updates the password of an existing role. "
         "If this key is empty, the role must already exist, and its password is not changed.")
     sslmode: str = key(types.SSL_MODE, "prefer",
@@ -641,5 +642,13 @@ class Definition:
 
     @property
     def heartbeat_topic(self) -> str:
-        """The topic of the heartbeat table. Debezium replaces characters that are invalid in a topic name."""
+        """The topic in which the heartbeats arrive. `adopt` moves it away from the event topics."""
+        return (
+            self.connect.config.get(f"transforms.{HEARTBEAT_ROUTER}.replacement")
+            or self.heartbeat_table_topic
+        )
+
+    @property
+    def heartbeat_table_topic(self) -> str:
+        """Debezium's topic for the heartbeat table. It replaces characters that Kafka does not allow."""
         return re.sub(r"[^A-Za-z0-9._-]", "_", f"{self.connect.topic_prefix}.{self.heartbeat_table}")

@@ -177,9 +177,11 @@ def _check_header_column(name: str) -> str | None:
 
 
 def _check_publication(name: str) -> str | None:
-    # Debezium passes it to pgoutput inside a comma-separated list of names.
+    # Debezium passes it to pgoutput unquoted, inside a comma-separated list of names.
+    if re.search("[A-Z]", name):
+        return "use lower case, because Debezium cannot read a publication with capitals"
     usable = _check_identifier(name) is None and re.fullmatch(r"\w[\w-]*", name)
-    return None if usable else "use at most 63 bytes of letters, digits, '_' and '-'"
+    return None if usable else "use at most 63 bytes of lower-case letters, digits, '_' and '-'"
 
 
 def check_aggregate_type(name: str) -> str | None:

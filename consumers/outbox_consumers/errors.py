@@ -145,7 +145,8 @@ class UntypedRecords(Stopped):
     """The consumer stopped because none of the records that it has read has an event type.
 
     The consumer is probably looking for the type in the wrong header. It stops instead of skipping the
-    records, because with a wrong header name it would skip every event.
+    records, because with a wrong header name it would skip every event. It also stops if it has the default
+    layout, and Connect's JsonConverter has wrapped the payload of its first event.
     """
 
 

@@ -76,7 +76,10 @@ def test_a_change_to_the_tables_comes_with_a_django_migration() -> None:
     migrations = REPOSITORY / "pipeline/outbox_pipeline/frameworks/django/migrations"
     lines = [line for name in sorted(CURRENT) for line in lines_of(CURRENT[name])]
     digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()[:12]
-    assert (max(file.stem for file in migrations.glob("0*.py")), digest) == ("0004_timers", "36179b236678")
+    assert (max(file.stem for file in migrations.glob("0*.py")), digest) == (
+        "0005_journal_identity",
+        "36179b236678",
+    )
 
 
 def test_schema_upgrades_cover_every_added_column() -> None:

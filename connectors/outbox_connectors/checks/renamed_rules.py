@@ -12,36 +12,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from outbox_connectors.checks.finding_kinds import C, W, mistake
+from outbox_connectors.connector import ignored_properties
 from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.ignored_properties import WhyIgnored
 from outbox_connectors.connector.versions import PROVISIONING, Version
 from outbox_connectors.findings import Finding, FindingKind
 
 SOURCE: Final = "Debezium release notes, breaking changes"
-# old property -> (release, replacement); the replacement is empty if there is none
-RENAMED: Final[dict[str, tuple[str, str]]] = {
-    "database.server.name": ("2.0", "topic.prefix"),
-    "table.whitelist": ("2.0", "table.include.list"),
-    "table.blacklist": ("2.0", "table.exclude.list"),
-    "schema.whitelist": ("2.0", "schema.include.list"),
-    "schema.blacklist": ("2.0", "schema.exclude.list"),
-    "column.whitelist": ("2.0", "column.include.list"),
-    "column.blacklist": ("2.0", "column.exclude.list"),
-    "slot.drop_on_stop": ("2.0", "slot.drop.on.stop"),
-    "event.deserialization.failure.handling.mode": ("2.0", "event.processing.failure.handling.mode"),
-    "toasted.value.placeholder": ("2.0", "unavailable.value.placeholder"),
-    "transaction.topic": ("2.0", "topic.transaction"),
-    "sanitize.field.names": ("2.2", "field.name.adjustment.mode"),
-    "source.struct.version": ("2.0", ""),
-    "snapshot.custom.class": ("2.6", "snapshot.mode.custom.name"),
-}
-ROUTER_RENAMED: Final[dict[str, tuple[str, str]]] = {
-    "debezium.expand.json.payload": ("2.0", "table.expand.json.payload"),
-    "debezium.op.invalid.behavior": ("2.0", "table.op.invalid.behavior"),
-    "table.field.event.payload.id": ("2.0", "table.field.event.key"),
-    "table.field.payload": ("2.0", "table.field.event.payload"),
-    "table.field.payload.id": ("2.0", "table.field.event.key"),
-    "table.field.schema.version": ("2.0", "table.field.event.schema.version"),
-}
 VALUES: Final[dict[tuple[str, str], tuple[str, str]]] = {
     ("plugin.name", "wal2json"): ("2.0", "pgoutput"),
     ("plugin.name", "wal2json_rds"): ("2.0", "pgoutput"),
@@ -62,17 +39,9 @@ def _has_happened(view: View, release: str) -> bool:
 
 
 def _properties(view: View) -> Iterator[Finding]:
-    for key, (release, new) in RENAMED.items():
-        if key in view.config and _has_happened(view, release):
-            yield _finding(view, key, release, new)
-
-
-def _router_options(view: View) -> Iterator[Finding]:
-    for alias in view.routers:
-        prefix = f"transforms.{alias}."
-        for key, (release, new) in ROUTER_RENAMED.items():
-            if prefix + key in view.config and _has_happened(view, release):
-                yield _finding(view, prefix + key, release, prefix + new)
+    for ignored in ignored_properties.find(view):
+        if ignored.why is WhyIgnored.RENAMED:
+            yield _finding(view, ignored.key, ignored.since, ignored.instead)
 
 
 def _values(view: View) -> Iterator[Finding]:
@@ -119,7 +88,6 @@ def _finding(view: View, key: str, release: str, new: str) -> Finding:
 
 RULES: Final = (
     _properties,
-    _router_options,
     _values,
     _classes,
 )

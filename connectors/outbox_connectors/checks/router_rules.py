@@ -15,52 +15,29 @@ from dataclasses import replace
 from typing import Final
 
 from outbox_connectors.checks.finding_kinds import C, W, has_standard_columns, mistake
-from outbox_connectors.checks.renamed_rules import CONVERTER, ROUTER_RENAMED
+from outbox_connectors.checks.renamed_rules import CONVERTER
+from outbox_connectors.connector import ignored_properties, topic_routes
 from outbox_connectors.connector.config_view import View, is_invalid_pattern, is_plain_name, matches
+from outbox_connectors.connector.ignored_properties import ROUTER_KEYS, WhyIgnored
 from outbox_connectors.connector.record_format import (
     BINARY_CONVERTERS,
     COLUMN_OPTIONS,
+    DEFAULT_ROUTE,
+    DEFAULT_ROUTE_PATTERN,
     DELEGATING_CONVERTERS,
     PLACEMENT,
+    REGEX_ROUTER,
     ROUTER,
     STRING_CONVERTER,
     TOPIC_MATCHES,
     parse_placement,
 )
-from outbox_connectors.connector.table_topics import router_of, transforms_of
+from outbox_connectors.connector.table_topics import TOPIC_ROUTERS, router_of, transforms_of
 from outbox_connectors.connector.versions import topic_prefix
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind
 from outbox_connectors.shared.text.quantities import some_of
 
-ROUTER_KEYS: Final = frozenset(
-    (
-        "type",
-        "predicate",
-        "negate",
-        "plugin.version",
-        "table.field.event.id",
-        "table.field.event.key",
-        "table.field.event.type",
-        "table.field.event.payload",
-        "table.field.event.timestamp",
-        "table.field.event.schema.version",
-        "table.fields.additional.placement",
-        "table.field.additional.missing",
-        "table.fields.additional.error.on.missing",
-        "table.op.invalid.behavior",
-        "table.expand.json.payload",
-        "table.json.payload.null.behavior",
-        "table.json.payload.empty.array.behavior",
-        "route.by.field",
-        "route.topic.regex",
-        "route.topic.replacement",
-        "route.tombstone.on.empty.payload",
-        "tracing.span.context.field",
-        "tracing.operation.name",
-        "tracing.with.context.field.only",
-    )
-)
 _ENUMS: Final = {
     "table.op.invalid.behavior": ("warn", "error", "fatal"),
     "table.field.additional.missing": ("error", "ignore"),
@@ -101,13 +78,11 @@ def _undefined_aliases(view: View) -> Iterator[Finding]:
 
 
 def _unknown_keys(view: View) -> Iterator[Finding]:
-    for alias in view.routers:
-        prefix = f"transforms.{alias}."
-        for key in view.config:
-            name = key.removeprefix(prefix)
-            if key.startswith(prefix) and name not in ROUTER_KEYS and name not in ROUTER_RENAMED:
-                cause = f"{key} is not an option of EventRouter, so it is ignored"
-                yield mistake("unknown_router_key", W, cause, nearest(name, ROUTER_KEYS), assumes=(key,))
+    for key in (one.key for one in ignored_properties.find(view) if one.why is WhyIgnored.NO_ROUTER_OPTION):
+        cause = f"{key} is not an option of EventRouter, so it is ignored"
+        yield mistake(
+            "unknown_router_key", W, cause, nearest(key.split(".", 2)[2], ROUTER_KEYS), assumes=(key,)
+        )
 
 
 def _predicate(view: View) -> Iterator[Finding]:
@@ -264,7 +239,7 @@ def _enums(view: View) -> Iterator[Finding]:
 def _routing(view: View) -> Iterator[Finding]:
     """Report an invalid topic pattern or replacement, and the use of non-standard columns."""
     for alias in view.routers:
-        regex = view.option(alias, "route.topic.regex") or "(?<routedByValue>.*)"
+        regex = view.option(alias, "route.topic.regex") or DEFAULT_ROUTE_PATTERN
         if is_invalid_pattern(regex):
             cause = f"route.topic.regex={regex} is not a regular expression, which fails the task"
             yield mistake("route_regex", C, cause, "remove it", any_format=True)
@@ -280,10 +255,6 @@ def _routing(view: View) -> Iterator[Finding]:
             cause = f"route.topic.replacement={replacement} appears to be truncated by envsubst or a shell"
             remedy = f"set transforms.{alias}.route.topic.replacement={replacement}${{routedByValue}}"
             yield mistake("route_regex", W, cause, remedy, any_format=True)
-        for group in re.findall(r"\$\{(\w+)\}", replacement):
-            if f"(?<{group}>" not in regex:
-                cause = f"route.topic.replacement uses {group}, which route.topic.regex does not define"
-                yield mistake("route_regex", C, cause, "use ${routedByValue}", any_format=True)
 
         for column, (key, default) in COLUMN_OPTIONS.items():
             value = view.option(alias, key) or default
@@ -291,6 +262,42 @@ def _routing(view: View) -> Iterator[Finding]:
                 cause = f"{key} is {value}, but this project's column is {column}"
                 remedy = f"set transforms.{alias}.{key}={column}"
                 yield mistake("contract_columns", C, cause, remedy, "the contract")
+
+
+def _replacements(view: View) -> Iterator[Finding]:
+    """Report a router's replacement that Java rejects, or that gives no topic name for a sample value."""
+    for alias in view.names("transforms"):
+        kind = view.option(alias, "type")
+        if kind == ROUTER:
+            options, defaults = (
+                ("route.topic.regex", "route.topic.replacement"),
+                (DEFAULT_ROUTE_PATTERN, DEFAULT_ROUTE),
+            )
+        elif kind in TOPIC_ROUTERS:
+            options, defaults = TOPIC_ROUTERS[kind], ("", "")
+        else:
+            continue
+
+        keys = tuple(f"transforms.{alias}.{option}" for option in options)
+        pattern, replacement = (view.get(key) or default for key, default in zip(keys, defaults, strict=True))
+        if pattern and replacement and (problem := _why_no_topic(pattern, replacement, kind)):
+            cause = f"{keys[1]}={replacement} fails the task at the first record, because {problem}"
+            advice = "refer to a group of the pattern as $1 or ${name}"
+            if "$$" in replacement:  # as in Terraform and Compose
+                advice = f"set {keys[1]}={replacement.replace('$$', '$')}"
+            yield mistake("route_regex", C, cause, advice, assumes=keys, any_format=True)
+
+
+def _why_no_topic(pattern: str, replacement: str, kind: str) -> str:
+    try:
+        parts = topic_routes.parse(pattern, replacement)
+    except topic_routes.InvalidReplacement as error:
+        return str(error)
+
+    topic = "".join(part if isinstance(part, str) else "order" for part in parts or [0])
+    is_corrected = kind not in (ROUTER, REGEX_ROUTER)  # Debezium's other routers replace invalid characters
+    is_valid = re.fullmatch(r"[\w.-]{1,249}", topic, re.ASCII) and topic not in (".", "..")
+    return "" if is_valid or is_corrected else f"it gives names such as {topic!r}, which Kafka does not allow"
 
 
 def _shapes(view: View) -> Iterator[Finding]:
@@ -409,6 +416,7 @@ RULES: Final = (
     _placements,
     _enums,
     _routing,
+    _replacements,
     _shapes,
     _before_the_router,
     _value_converter,

@@ -10,7 +10,7 @@ from outbox_connectors.checks.finding_kinds import C, mistake
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View, passes_filters
 from outbox_connectors.connector.record_format import COLUMN_OPTIONS
 from outbox_connectors.connector.table_topics import router_of
-from outbox_connectors.connector.versions import FIXES_COPY_PAGES
+from outbox_connectors.connector.versions import DROPS_ERROR_ON_MISSING, FIXES_COPY_PAGES
 from outbox_connectors.connector.wire_form import placements
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.record import COLUMNS, Place
@@ -150,9 +150,9 @@ def _needed_columns(view: View, alias: str) -> Iterator[tuple[str, str, tuple[st
     if version and any(place == "envelope" for _, place, _ in placed):  # only an envelope has a version
         yield "table.field.event.schema.version", version, ("integer",)
 
-    may_be_missing = (
-        view.option(alias, "table.field.additional.missing").lower() == "ignore"
-        or view.option(alias, "table.fields.additional.error.on.missing").lower() == "false"
+    has_old_option = view.debezium is None or view.debezium < DROPS_ERROR_ON_MISSING
+    may_be_missing = view.option(alias, "table.field.additional.missing").lower() == "ignore" or (
+        has_old_option and view.option(alias, "table.fields.additional.error.on.missing").lower() == "false"
     )
     if not may_be_missing:
         for name, place, _ in placed:

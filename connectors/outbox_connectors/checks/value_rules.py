@@ -10,14 +10,15 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 from urllib.parse import urlsplit
 
 from outbox_connectors.checks import renamed_rules
 from outbox_connectors.checks.finding_kinds import MEASURED, C, W, mistake
-from outbox_connectors.connector import profile
+from outbox_connectors.connector import ignored_properties
 from outbox_connectors.connector.config_view import FOLLOW_THE_SLOT, View, is_plain_name
+from outbox_connectors.connector.ignored_properties import WhyIgnored
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
 from outbox_connectors.connector.versions import (
     MODES_WITHOUT_SNAPSHOT,
@@ -125,11 +126,6 @@ EXPECTATIONS: Final = (
     Expectation(
         "producer_acks", "producer.override.acks", ("all", "-1"), "all", W,
         "confirms the slot before Kafka has stored the record safely",
-        "Kafka documentation",
-    ),
-    Expectation(
-        "producer_idempotence", "producer.override.enable.idempotence", ("true",), "true", W,
-        "lets a retried request arrive after a later one, so events can be reordered",
         "Kafka documentation",
     ),
     Expectation(
@@ -406,29 +402,45 @@ def _overridden_streams(view: View) -> Iterator[Finding]:
 
 
 def _misspelt(view: View) -> Iterator[Finding]:
-    """Report an invalid `read.only` value, and property names that appear to be misspelled."""
+    """Report an invalid `read.only` value, and properties without effect that no other rule reports."""
     if (value := view.get("read.only")).lower() not in ("", "true", "false"):
         cause = f"read.only={value} is neither true nor false; Connect's validation does not report this"
         yield mistake("misspelt_value", W, cause, "set read.only=false")
 
-    ours = {prop.key for prop in profile.properties()}
-    for key in view.config:
-        if (
-            key in ours
-            or key in renamed_rules.RENAMED
-            or key.startswith(("transforms.", "predicates.", "topic.creation."))
-        ):
-            continue
-
-        twin = next((own for own in ours if _letters(own) == _letters(key)), None)
-        if twin is not None:
-            cause = f"{key} is not an option, so it is ignored"
-            yield mistake("misspelt_option", W, cause, f"did you mean {twin}?", assumes=(key,))
+    for ignored in ignored_properties.find(view):
+        if ignored.why in _IGNORED:
+            cause, advice = (text.format(ignored.instead) for text in _IGNORED[ignored.why])
+            finding = mistake("misspelt_option", W, f"{ignored.key} {cause}", advice, assumes=(ignored.key,))
+            if ignored.why is not WhyIgnored.MISSPELT:  # these are left over, and stop nothing
+                kind = FindingKind.DIFFERS if ignored.why is WhyIgnored.OF_OTHERS else None
+                finding = replace(finding, kind=kind, is_precaution=True)
+            yield finding
 
 
-def _letters(key: str) -> str:
-    """Reduce a property name to a form that ignores case, punctuation and plurals, to detect typos."""
-    return re.sub(r"[^a-z]", "", key.lower()).replace("s", "")
+_IGNORED: Final = {
+    WhyIgnored.MISSPELT: ("is not an option, so it is ignored", "did you mean {}?"),
+    WhyIgnored.WITHOUT_PREFIX: (
+        "lacks the router's prefix, so it is ignored",
+        "remove it. Renaming it to {} may change the records",
+    ),
+    WhyIgnored.WITHOUT_CONVERTER: (
+        "is ignored, because {} is not set",
+        "remove it. Setting {} may change the records",
+    ),
+    WhyIgnored.OF_OTHERS: ("is not an option of this connector, so it is ignored", "remove it"),
+}
+
+
+def _reordering(view: View) -> Iterator[Finding]:
+    """Report several requests in flight without idempotence. By default, Connect sends one at a time."""
+    idempotence, in_flight = "producer.override.enable.idempotence", "max.in.flight.requests.per.connection"
+    if view.number(f"producer.override.{in_flight}", 1) > 1 and not view.true(idempotence):
+        cause = (
+            f"producer.override.{in_flight} is above 1 without idempotence, so a retried request can arrive "
+            "after a later one, and events can be reordered"
+        )
+        advice = f"set {idempotence}=true"
+        yield mistake("producer_idempotence", W, cause, advice, "Kafka documentation", assumes=(idempotence,))
 
 
 def _all_tables(view: View) -> Iterator[Finding]:
@@ -467,6 +479,7 @@ RULES: Final = (
     _tls,
     _overridden_streams,
     _misspelt,
+    _reordering,
     _all_tables,
 )
 

@@ -345,8 +345,8 @@ def matches(pattern: str, text: str) -> bool | None:
     Returns None if Python cannot compile the pattern or the match times out. Patterns that could backtrack
     heavily run in a child process with a time limit. All other patterns run in this process.
     """
-    pattern = _in_python(pattern)
-    if not _is_cheap(pattern, len(text)):
+    pattern = in_python(pattern)
+    if not is_cheap(pattern, len(text)):
         return _run_match_in_child(pattern, text)
     try:
         return re.fullmatch(pattern, text) is not None
@@ -362,7 +362,7 @@ def is_invalid_pattern(pattern: str) -> bool:
     if _SET_OPERATION.search(pattern):
         return False
     try:
-        re.compile(_in_python(pattern))
+        re.compile(in_python(pattern))
     except re.error as error:
         return error.msg.startswith(_MISTAKES_IN_BOTH) or pattern.startswith(("*", "+", "?"))
     except (ValueError, OverflowError, RecursionError):
@@ -370,32 +370,14 @@ def is_invalid_pattern(pattern: str) -> bool:
     return False
 
 
-def replaced(pattern: str, replacement: str, text: str) -> str | None:
-    """Apply a Java pattern and replacement to `text`. The text is unchanged unless it matches in full.
-
-    Returns None if matching could be slow, or if the pattern or the replacement uses Java-only syntax.
-    """
-    pattern = _in_python(pattern)
-    if "\\" in replacement or not _is_cheap(pattern, len(text)):
-        return None
-
-    # Java's `$1` and `${name}` become Python's `\g<1>` and `\g<name>`.
-    template = re.sub(r"\$(?:(\d)|\{(\w+)\})", lambda group: rf"\g<{group[1] or group[2]}>", replacement)
-    try:
-        match = re.fullmatch(pattern, text)
-        return match.expand(template) if match else text
-    except (re.error, ValueError, IndexError, OverflowError, RecursionError):
-        return None
-
-
-def _in_python(pattern: str) -> str:
+def in_python(pattern: str) -> str:
     """Translate the quoted text and the named groups of a Java regular expression into Python's syntax."""
     pattern = _QUOTED.sub(lambda quoted: re.escape(quoted[1]), pattern)
     # Java writes named groups without the P.
     return re.sub(r"\(\?<(?![=!])", "(?P<", pattern)
 
 
-def _is_cheap(pattern: str, length: int) -> bool:
+def is_cheap(pattern: str, length: int) -> bool:
     """Return whether matching the pattern against a text of this length needs only limited backtracking."""
     repeats = sum(map(pattern.count, "*+{"))
     choices = sum(map(pattern.count, "?|"))

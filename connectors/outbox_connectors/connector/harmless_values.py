@@ -19,6 +19,7 @@ _OF_CONNECT: Final = r"""
   | errors\.retry\.(timeout|delay\.(initial|max)\.ms)
   | errors\.deadletterqueue\.(topic\.(name|replication\.factor)|context\.headers\.enable)
   | exactly\.once\.support | offsets\.storage\.topic | offset\.flush\.(interval|timeout)\.ms
+  | offset\.storage\.(file\.filename|topic)
   | transaction\.boundary(\.interval\.ms)? | topic\.creation\.(enable|groups)
   | topic\.creation\.[^.]+\.(
         include | exclude | partitions | replication\.factor | cleanup\.policy | compression\.type
@@ -70,8 +71,9 @@ _OF_TRANSFORMATIONS: Final = r"""
         type | predicate | negate | plugin\.version | (topic\.|key\.field\.)?(regex|replacement) | fields?
       | header | operation | include | exclude | renames | spec | key\.(enforce\.uniqueness|field\.name)
       | add\.(fields|headers)(\.prefix)? | drop\.tombstones | delete\.(tombstone\.)?handling\.mode
-      | (topic|timestamp)\.format | target\.type | (static|topic|timestamp)\.field
-      | table\.(fields?|json\.payload)\..+ | (table|debezium)\.(expand\.json\.payload|op\.invalid\.behavior)
+      | (topic|timestamp)\.format | target\.type | (static|topic|timestamp)\.field)
+  | (transforms\.[^.]+\.)?(
+        table\.(fields?|json\.payload)\..+ | (table|debezium)\.(expand\.json\.payload|op\.invalid\.behavior)
       | route\.(by\.field|topic\.(regex|replacement)|tombstone\.on\.empty\.payload)
       | tracing\.(span\.context\.field|operation\.name|with\.context\.field\.only))
 """

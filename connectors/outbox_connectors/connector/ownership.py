@@ -19,6 +19,7 @@ from outbox_connectors.connector.record_format import (
     adds_content_type,
     debezium_heartbeat_topic,
     rejects_structs,
+    renames_heartbeats,
 )
 from outbox_connectors.definition import Definition
 
@@ -138,10 +139,14 @@ def _reasons_against(definition: Definition, view: View) -> Iterator[str]:
         if view.config.get(key):
             yield f"{key} of connector {name} is set, which may change the topic or the record of a heartbeat"
 
-    for alias in view.names("transforms"):
-        if not adds_content_type(view.config, alias) and _may_transform(
-            view, alias, definition.heartbeat_topic
-        ):
+    aliases = view.names("transforms")
+    others = [alias for alias in aliases if not renames_heartbeats(view.config, alias, definition)]
+    if definition.heartbeat_topic != definition.heartbeat_table_topic and list(aliases[:-1]) != others:
+        yield f"connector {name} does not send the heartbeats to {definition.heartbeat_topic} yet"
+
+    for alias in others:
+        is_harmless = adds_content_type(view.config, alias)
+        if not is_harmless and _may_transform(view, alias, definition.heartbeat_table_topic):
             yield f"transformation {alias} of connector {name} may fail on the rows of table {table}"
 
     for part in ("key", "value"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -13,6 +14,7 @@ TOPIC_MATCHES: Final = "org.apache.kafka.connect.transforms.predicates.TopicName
 IS_TOMBSTONE: Final = "org.apache.kafka.connect.transforms.predicates.RecordIsTombstone"
 INSERT_HEADER: Final = "org.apache.kafka.connect.transforms.InsertHeader"
 ROUTER: Final = "io.debezium.transforms.outbox.EventRouter"
+REGEX_ROUTER: Final = "org.apache.kafka.connect.transforms.RegexRouter"
 CONVERTER_KEYS: Final = ("key.converter", "value.converter", "header.converter")
 STRING_CONVERTER: Final = "org.apache.kafka.connect.storage.StringConverter"
 JSON_CONVERTER: Final = "org.apache.kafka.connect.json.JsonConverter"
@@ -29,6 +31,7 @@ COLUMN_OPTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "payload": ("table.field.event.payload", "payload"),
     "aggregate_type": ("route.by.field", "aggregatetype"),
 }
+DEFAULT_ROUTE_PATTERN: Final = "(?<routedByValue>.*)"
 DEFAULT_ROUTE: Final = "outbox.event.${routedByValue}"
 DEFAULT_HEARTBEAT_PREFIX: Final = "__debezium-heartbeat"  # the default of topic.heartbeat.prefix
 # The first entries of every standard connector's placement. The router itself adds `id` as the first header.
@@ -97,6 +100,16 @@ def adds_content_type(config: Mapping[str, str], alias: str) -> bool:
         and config.get(f"predicates.{config.get(f'{prefix}predicate')}.type") == IS_TOMBSTONE
         and config.get(f"{prefix}negate") == "true"
     )
+
+
+def renames_heartbeats(config: Mapping[str, str], alias: str, definition: Definition) -> bool:
+    """Return whether the transformation `alias` only moves the heartbeats to the definition's topic."""
+    pattern = re.escape(definition.heartbeat_table_topic).replace("\\-", "-")
+    wanted = {"type": REGEX_ROUTER, "regex": pattern, "replacement": definition.heartbeat_topic}
+    prefix = f"transforms.{alias}."
+    return {
+        key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)
+    } == wanted
 
 
 def content_type_of(config: Mapping[str, str]) -> str | None:

@@ -7,13 +7,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_connectors.connector.config_view import View, matches, replaced, understands_filters
+from outbox_connectors.connector.config_view import View, matches, understands_filters
 from outbox_connectors.connector.record_format import (
     DEFAULT_HEARTBEAT_PREFIX,
+    REGEX_ROUTER,
     ROUTER,
     debezium_heartbeat_topic,
     rejects_structs,
 )
+from outbox_connectors.connector.topic_routes import replaced
 
 INSERT, UPDATE, DELETE = "c", "u", "d"  # as in skipped.operations
 
@@ -24,7 +26,7 @@ _OF_DEBEZIUM: Final = "io.debezium.transforms."
 UNWRAP: Final = f"{_OF_DEBEZIUM}ExtractNewRecordState"  # may drop deletes, by options that vary by version
 # The routers, each with its options for the pattern and the replacement.
 TOPIC_ROUTERS: Final = {
-    f"{OF_KAFKA}RegexRouter": ("regex", "replacement"),
+    REGEX_ROUTER: ("regex", "replacement"),
     f"{_OF_DEBEZIUM}ByLogicalTableRouter": ("topic.regex", "topic.replacement"),
     f"{_OF_DEBEZIUM}ToLogicalTopicRouter": ("topic.regex", "topic.replacement"),
 }

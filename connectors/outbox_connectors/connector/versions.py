@@ -109,6 +109,7 @@ HAS_NO_DATA_MODE: Final = Version(2, 6)  # before, that snapshot.mode is called 
 FAILS_WITHOUT_SLOT: Final = Version(3, 2)  # 2.7.4 and 3.0.8 create a new one instead (measured)
 COMPARES_PUBLICATION: Final = Version(3, 3)  # before, it alters a filtered publication at every start
 OMITS_SKIPPED_OPERATIONS: Final = Version(3, 6)  # from a publication that it creates
+DROPS_ERROR_ON_MISSING: Final = Version(3, 6)  # the router's table.fields.additional.error.on.missing
 FIXES_COMMIT_OFFSETS: Final = Version(3, 7)  # loses no rows when it resumes from a COMMIT (dbz#76)
 UNWRAPS_TO_TOMBSTONES: Final = Version(3, 7)  # ExtractNewRecordState, by default; the oldest one measured
 FIXES_COPY_PAGES: Final = Version(3, 7, 1)  # resumes a page of COPY at the right row (dbz#1554)

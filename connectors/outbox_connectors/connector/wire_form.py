@@ -5,23 +5,25 @@ definition's format. If the connector used another format, an event could arrive
 with headers that consumers do not expect.
 
 This module reports each connector property that changes the records, together with its effect. To be safe, it
-also reports properties that it does not know. The rules are based on measurements with Debezium 3.6.1 and
-3.7.0.
+also reports properties that it does not know, unless `ignored_properties` lists them. The rules are based on
+measurements with Debezium 3.6.1 and 3.7.0.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
+from outbox_connectors.connector import ignored_properties, topic_routes
 from outbox_connectors.connector.config_view import View, matches
 from outbox_connectors.connector.harmless_values import shown, shown_name
 from outbox_connectors.connector.record_format import (
     COLUMN_OPTIONS,
     CONVERTER_KEYS,
     DEFAULT_ROUTE,
+    DEFAULT_ROUTE_PATTERN,
     STRING_CONVERTER,
     TOPIC_MATCHES,
     adds_content_type,
@@ -29,12 +31,13 @@ from outbox_connectors.connector.record_format import (
     headers_of,
     later_headers,
     parse_placement,
+    renames_heartbeats,
 )
-from outbox_connectors.definition import Definition, Encoding, Payload, Placement
+from outbox_connectors.definition import Definition, Encoding, ManagedBy, Payload, Placement
 from outbox_connectors.shared.text.masking import HIDDEN, holds_reference
 
 _SIMPLE_HEADERS: Final = "org.apache.kafka.connect.storage.SimpleHeaderConverter"
-_EVERY_TYPE: Final = re.compile(r"\^?\((?:\?<(\w+)>)?\.[*+]\)\$?")  # one group that matches everything
+_EVERY_TYPE: Final = re.compile(r"\^?\((?:\?<\w+>)?\.[*+]\)\$?")  # one group that matches everything
 _UTF_8: Final = ("UTF-8", "UTF8")
 
 
@@ -45,6 +48,7 @@ class Deviation:
     key: str
     value: str | None  # None: the property is absent; a secret is hidden
     changes: str
+    is_extra: bool = False  # no definition describes it, so it can only be removed
 
     def __str__(self) -> str:
         given = "is not set" if self.value is None else f"= {self.value}"
@@ -59,17 +63,36 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
     reported, because older records may lack them too. Performs no I/O.
     """
     # Preserved secrets exist only in Kafka Connect and are missing from `config`, but may affect records.
-    view = View({**dict.fromkeys(definition.connect.unknown_properties, HIDDEN), **config})
+    config = {**dict.fromkeys(definition.connect.unknown_properties, HIDDEN), **config}
+    ignored = {one.key for one in ignored_properties.find(View(config))}
+    view = View({key: value for key, value in config.items() if key not in ignored})
     by_key = {
         key: _deviation(view, key, "only the worker can resolve its value")
-        for key, value in config.items()
+        for key, value in view.config.items()
         if holds_reference(value) and _may_affect_records(view, key)
     }
 
     for rule in _RULES:
         for key, changes in rule(view, definition):
-            by_key.setdefault(key, _deviation(view, key, changes))
+            deviation = replace(_deviation(view, key, changes), is_extra=rule in (_chain, _modes, _unknown))
+            by_key.setdefault(key, deviation)
     return tuple(by_key.values())
+
+
+def remedy(deviation: Deviation, definition: Definition) -> str:
+    """Say what the user has to change, and where, so that a property no longer deviates."""
+    key, file = shown_name(deviation.key), definition.source
+    connector = f"connector {definition.connect.connector}"
+    if definition.connect.managed_by is ManagedBy.OUTBOXCTL:
+        connector += " (outboxctl connectors register --accept-change)"
+
+    if deviation.is_extra:
+        what = f"transformation {key.split('.')[1]}" if key.startswith("transforms.") else key
+        return f"if consumers do not depend on it, remove {what} from {connector} and from connect in {file}"
+    return (
+        f"make record, outbox.columns and kafka.topic in {file} describe the records, or change {key} there "
+        f"and in {connector}, which changes them for consumers"
+    )
 
 
 # Kafka's transformations that only add to a record, and leave its topic, its key and its headers as they are.
@@ -123,13 +146,15 @@ def topic_template(view: View, alias: str) -> str | None:
 
     Returns None if the routing cannot be expressed as a `kafka.topic` template.
     """
-    group = _EVERY_TYPE.fullmatch(view.option(alias, "route.topic.regex") or "(?<routedByValue>.*)")
-    if group is None:
+    pattern = view.option(alias, "route.topic.regex") or DEFAULT_ROUTE_PATTERN
+    try:
+        parts = topic_routes.parse(pattern, view.option(alias, "route.topic.replacement") or DEFAULT_ROUTE)
+    except topic_routes.InvalidReplacement:
         return None
 
-    replacement = view.option(alias, "route.topic.replacement") or DEFAULT_ROUTE
-    template = re.sub(rf"\$[01]|\$\{{{group[1]}\}}", "{aggregate_type}", replacement, count=1)
-    return None if "$" in template else template
+    if not (parts and _EVERY_TYPE.fullmatch(pattern)) or sum(isinstance(part, int) for part in parts) > 1:
+        return None
+    return "".join(part if isinstance(part, str) else "{aggregate_type}" for part in parts)
 
 
 # -- the rules: each yields a property and what it changes ------------------------------------------------
@@ -157,6 +182,8 @@ def _converters(view: View, definition: Definition) -> _Mismatches:
                 f"record.{part} is 'other', an encoding that only Kafka Connect writes "
                 "(if adopt could not detect the encoding, see docs/how-to/adopt.md)",
             )
+        elif _uses_workers(view, definition, f"{part}.converter"):
+            continue  # Connect then ignores the converter's options too
         elif encoding_of(view.config, part, binary=binary and part == "value") is not wanted:
             yield (
                 f"{part}.converter",
@@ -177,6 +204,15 @@ def _converters(view: View, definition: Definition) -> _Mismatches:
             yield encoding, "text is written in another encoding"
 
 
+def _uses_workers(view: View, definition: Definition, converter: str) -> bool:
+    """Return whether an adopted connector lacks this converter, so that its value here is only assumed."""
+    preserved = definition.connect.preserve.get(converter)
+    return preserved is not None and (preserved.stored, preserved.value) == (
+        "absent",
+        view.config.get(converter),
+    )
+
+
 def _extended_headers(view: View, definition: Definition) -> _Mismatches:
     enabled = view.get("extended.headers.enabled", "true").lower() != "false"
     if enabled != definition.record.context_headers:
@@ -184,15 +220,16 @@ def _extended_headers(view: View, definition: Definition) -> _Mismatches:
         yield "extended.headers.enabled", f"Debezium {verb} its own headers before the id header"
 
 
-def _chain(view: View, _: Definition) -> _Mismatches:
-    """Report every transformation other than the Event Router and the one that adds the content type.
+def _chain(view: View, definition: Definition) -> _Mismatches:
+    """Report every transformation other than the Event Router and those that outboxctl adds.
 
     A configuration that does not have exactly one Event Router is reported too.
     """
     if len(view.routers) != 1:
         yield "transforms", f"there are {len(view.routers)} EventRouters instead of one"
     for alias in view.names("transforms"):
-        if alias not in view.routers and not adds_content_type(view.config, alias):
+        is_ours = adds_content_type(view.config, alias) or renames_heartbeats(view.config, alias, definition)
+        if alias not in view.routers and not is_ours:
             yield f"transforms.{alias}.type", "another transformation changes records or their headers"
 
 

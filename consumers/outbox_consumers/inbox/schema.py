@@ -63,6 +63,7 @@ def steps(
         Step("table", f"{table}_dead_letter", _filled("create_dead_letter", table)),
         *_job_steps(table),
         Step("table", f"{table}_journal", _filled("create_journal", table)),
+        Step("replica identity", f"of {table}_journal", _replica_identity(table, f"{table}_journal")),
         Step("table", f"{table}_member", _filled("create_member", table)),
         Step("table", f"{table}_attempt", _filled("create_attempt", table)),
         Step("table", f"{table}_group", _filled("create_group", table)),
@@ -152,6 +153,10 @@ def index_name(table: str, suffix: str) -> str:
 
 def _filled(name: str, table: str, /, **parts: Composable) -> str:
     return sql.compose(name, table, **parts).decode()
+
+
+def _replica_identity(table: str, name: str) -> str:
+    return _filled("create_replica_identity", table, name=sql.table_name(name), table=sql.table(name))
 
 
 def _position_table(table: str) -> str:

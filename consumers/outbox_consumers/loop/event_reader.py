@@ -1,7 +1,7 @@
 """Turn Kafka records into events: find their type, id and handler, and report suspicious ids.
 
-In general, a malformed record raises no error here. There is one exception: if no record so far has had an
-event type, and the `untyped` policy is to stop, UntypedRecords is raised.
+In general, a malformed record raises no error here. UntypedRecords is raised only if the consumer has the
+wrong layout: no record so far has had an event type, or Connect has wrapped the first payload.
 """
 
 from __future__ import annotations
@@ -24,12 +24,14 @@ from outbox_consumers.event import Event, log_fields
 from outbox_consumers.handlers.routes import REJECT_UNREADABLE, Route, Routes
 from outbox_consumers.identity import ID_HEADER, NIL, TYPE_HEADER, IdentityRules, packed_uuid, unless_blank
 from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.records import layout_advice
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
 
 _FIRST_VERSION: Final = ("event_version", b"1")
+_DESCRIBE_LAYOUT: Final = "describe the records with record=RecordLayout(type=...)"
 _MOST_NAMES: Final = 20
 _LONGEST_NAME: Final = 80
 _LONGEST_NUMBER: Final = 20  # digits; a sequence has no longer numbers
@@ -89,6 +91,7 @@ class EventReader:
         layout: RecordLayout | None = None,
     ) -> None:
         self._typed = False  # whether any record had an event type
+        self._is_payload_checked = layout is not None
         self._untyped_topics: set[str] = set()
         self._stale: dict[tuple[str, int], int] = {}  # partition: offset of its last stale event
         self._highest: dict[tuple[str, int], tuple[int, int]] = {}  # partition: offset, highest numeric id
@@ -154,6 +157,8 @@ class EventReader:
 
         if not self._typed:
             self._require_types(batch)
+        if events and not self._is_payload_checked:
+            self._require_plain_payload(events[0])
         return batch
 
     def first_undecoded(self, batch: RecordBatch) -> tuple[Event, Exception] | None:
@@ -266,14 +271,25 @@ class EventReader:
             return
 
         names = [name for name, _ in read_headers(untyped) or []]
-        likely = [name for name in dict.fromkeys(names) if _may_be_type(name)]
-        location = repr(f"header:{likely[0]}") if len(likely) == 1 else "..."
+        setting = layout_advice.advise(untyped, self._layout)
+        advice = f"set {setting}, which reads it" if setting else _DESCRIBE_LAYOUT
         raise UntypedRecords(
             f"no record so far has an event type: {_name_of(untyped)} has no "
             f"{self._type_location}; {_listed(names)}",
-            remedy=f"set the location of the type with record=RecordLayout(type={location}), "
-            'or set Policies(untyped="skip") or "dead_letter" if these records are for other consumers',
+            remedy=f'{advice}, or set Policies(untyped="skip") or "dead_letter" if these records are for '
+            "other consumers",
         )
+
+    def _require_plain_payload(self, event: Event) -> None:
+        """Raise UntypedRecords if the first event's handler would get a wrapped payload."""
+        has_our_headers = any(name == "event_version" for name, _ in event.record_headers)
+        if not has_our_headers and layout_advice.is_wrapped(event.message):
+            setting = layout_advice.advise(event.message, None)
+            raise UntypedRecords(
+                f"{_name_of(event.message)} has a payload that Connect's JsonConverter has wrapped",
+                remedy=f"set {setting}, which reads it" if setting else _DESCRIBE_LAYOUT,
+            )
+        self._is_payload_checked = True
 
     def _note_untyped(self, message: Message, headers: Headers) -> None:
         topic = message.topic() or ""
@@ -337,11 +353,6 @@ def _is_internal(message: Message) -> bool:
     headers = read_headers(message)
     housekeeping = topic.endswith((".message", "_heartbeat"))
     return topic.startswith("__") or (not headers and (message.value() is None or housekeeping))
-
-
-def _may_be_type(name: str) -> bool:
-    flat = name.lower().replace("-", "").replace("_", "")
-    return flat.endswith("type") and not flat.endswith("contenttype")
 
 
 def _name_of(message: Message) -> str:

@@ -60,7 +60,7 @@ class RecordFields:
         for location in layout.locations["data"]:
             value = self._find(location)
             # Debezium's CloudEventsConverter applies JsonConverter to the member `data`, not to the value.
-            wrapped = bool(location.members) and _has_schema(value)
+            wrapped = bool(location.members) and has_schema(value)
             value = value["payload"] if wrapped else value
             if isinstance(value, str) and (wrapped or layout.value_encoding == "connect_json"):
                 return _parsed(value, f"the string in {location}")
@@ -124,9 +124,7 @@ class RecordFields:
         if value is None or layout.value_encoding == "bytes":
             return value
         parsed = _parsed(value, "the value")
-        return (
-            parsed["payload"] if layout.value_encoding == "connect_json" and _has_schema(parsed) else parsed
-        )
+        return parsed["payload"] if layout.value_encoding == "connect_json" and has_schema(parsed) else parsed
 
     def _decode(self, decode: Decoder, raw: bytes, part: str) -> Any:
         """Call the application's decoder. Errors that indicate malformed input become UnreadablePayload."""
@@ -165,7 +163,7 @@ def _parsed(text: str | bytes, what: str) -> Any:
         raise UnreadablePayload(f"{what} is not JSON: {error}") from None
 
 
-def _has_schema(parsed: object) -> bool:
+def has_schema(parsed: object) -> bool:
     """Return whether `parsed` is the envelope that JsonConverter writes with schemas.enable=true."""
     if not isinstance(parsed, dict) or parsed.keys() != {"schema", "payload"}:
         return False
@@ -180,7 +178,7 @@ def _unquoted(raw: bytes | None) -> Any:
         parsed = json.loads(raw)
     except (ValueError, RecursionError):
         return raw
-    if _has_schema(parsed):
+    if has_schema(parsed):
         return parsed["payload"]
     return parsed if isinstance(parsed, str) else raw
 

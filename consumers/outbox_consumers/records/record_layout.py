@@ -183,7 +183,11 @@ _NAMED: Final[Mapping[str, RecordLayout]] = {
     ),
     # The two content modes of the Kafka protocol binding for CloudEvents 1.0.
     "cloudevents-binary": RecordLayout(
-        id="header:ce_id", source="header:ce_source", type="header:ce_type", occurred_at="header:ce_time"
+        id="header:ce_id",
+        source="header:ce_source",
+        type="header:ce_type",
+        occurred_at="header:ce_time",
+        key_encoding="connect_json",
     ),
     "cloudevents-structured": RecordLayout(
         id="value:id",

@@ -100,6 +100,17 @@ CREATE TABLE IF NOT EXISTS {journal} (
     consumer text COLLATE "C"
 )
 
+-- name: create_replica_identity
+-- Give a table without a key a replica identity. A publication of all tables otherwise forbids deletes, and is reported.
+DO $identity$ BEGIN
+    IF EXISTS (
+        SELECT FROM pg_catalog.pg_class
+        WHERE oid = pg_catalog.to_regclass({name}) AND relreplident = 'd' AND pg_catalog.pg_has_role(relowner, 'USAGE')
+    ) THEN
+        ALTER TABLE {table} REPLICA IDENTITY FULL;
+    END IF;
+END $identity$
+
 -- name: create_journal_policy
 -- Let a role add entries to the journal only in its own name, and 'dropped' entries only for its own consumers.
 -- Such an entry says that old ids are gone, so a forged one would make another consumer's events stale.

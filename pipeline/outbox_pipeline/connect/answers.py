@@ -255,6 +255,7 @@ def field_errors(body: Mapping[str, Any]) -> tuple[FieldError, ...]:
     return tuple(
         FieldError(str(entry["value"].get("name", "")), " ".join(str(message).split()))
         for entry in body.get("configs", ())
+        if entry.get("value")  # null for a property that the connector's validation has not looked at
         for message in dict.fromkeys(entry["value"].get("errors", ()))
     )
 
@@ -286,13 +287,15 @@ def source_offset(body: Mapping[str, Any], server: str) -> SourceOffset | None:
     for entry in entries:
         if (entry.get("partition") or {}).get("server") == server and entry.get("offset"):
             offset: Mapping[str, Any] = entry["offset"]
+            # Debezium 2.7 writes only the second of these.
+            is_snapshot_over = offset.get("snapshot_completed", offset.get("last_snapshot_record")) is True
             return SourceOffset(
                 server=server,
                 lsn=_position(offset.get("lsn")),
                 lsn_proc=_position(offset.get("lsn_proc")),
                 lsn_commit=_position(offset.get("lsn_commit")),
                 message_type=str(offset.get("messageType") or ""),
-                snapshot=bool(offset.get("snapshot")) and offset.get("snapshot_completed") is not True,
+                snapshot=bool(offset.get("snapshot")) and not is_snapshot_over,
                 raw=offset,
             )
     return None

@@ -21,6 +21,10 @@ from outbox_pipeline.servers import OnProgress
 
 STANDARD_INPUT: Final = Path("-")
 _SUFFIXES: Final = (".json", ".properties", ".yaml", ".yml")
+_USE_A_KNOWN_FORM: Final = (
+    "save the properties as JSON, as a .properties file, or as Strimzi's KafkaConnector in YAML. For a "
+    "running connector, use the output of Connect's GET /connectors/NAME"
+)
 _MAX_CHARACTERS: Final = 1_000_000
 # Matches ${NAME}, ${NAME:-default}, and a value that is only $SOME_NAME. The worker resolves ${provider:key}.
 _VARIABLE: Final = re.compile(r"\$\{([A-Za-z_]\w*+)(?:\}|:[-?])|^\$([A-Z][A-Z0-9]*+_[A-Z0-9_]++)$")
@@ -222,6 +226,8 @@ def _parse_json(text: str, path: Path) -> dict[str, Any]:
             _refuse_variables(path, [("", text)])
         is_common = _COMMENT_OR_TRAILING_COMMA.match(text, error.pos)
         remedy = "JSON allows no comments, and no comma before a closing bracket" if is_common else ""
+        if not text.lstrip().startswith("{"):
+            remedy = _USE_A_KNOWN_FORM
         raise UsageError(
             f"is not JSON: {error.msg}", where=f"{source}:{error.lineno}", remedy=remedy
         ) from error
@@ -229,7 +235,7 @@ def _parse_json(text: str, path: Path) -> dict[str, Any]:
         raise UsageError("is nested too deeply, or has a number that is too long", where=source) from error
 
     if not isinstance(document, dict):
-        raise UsageError("is not a JSON object", where=source)
+        raise UsageError("is not a JSON object", where=source, remedy=_USE_A_KNOWN_FORM)
     return strimzi.connector_of(document) if document.get("kind") == strimzi.KIND else document
 
 
@@ -255,7 +261,12 @@ def _connector(document: Mapping[str, Any], source: str, name: str | None) -> Co
     nested = document.get("config")
     properties = nested if isinstance(nested, dict) else document
     if "debezium.source.connector.class" in properties:
-        raise _NoConnector("configures Debezium Server, not a connector of Kafka Connect", where=source)
+        raise _NoConnector(
+            "configures Debezium Server, not a connector of Kafka Connect",
+            where=source,
+            remedy="copy the debezium.source.* properties without that prefix, and debezium.transforms* "
+            f"without debezium.; {_USE_A_KNOWN_FORM}",
+        )
     if not properties.get("connector.class"):
         is_meant = "config" in document or "database.hostname" in document
         raise (UsageError if is_meant else _NoConnector)("connector.class is missing", where=source)

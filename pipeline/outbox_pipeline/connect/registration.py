@@ -19,7 +19,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final
 
-from outbox_connectors.connector import changes
+from outbox_connectors.connector import changes, wire_form
 from outbox_connectors.connector.config_view import FILTER_LISTS, View, passes_filters
 from outbox_connectors.connector.harmless_values import shown_name, shown_values
 from outbox_connectors.connector.profile import render_for_oldest
@@ -36,7 +36,6 @@ from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, Field
 from outbox_pipeline.connect.source_server import is_same_server
 from outbox_pipeline.servers import OnProgress
 from outbox_pipeline.servers.postgres.positions import publication_of
-from outbox_pipeline.servers.postgres.row_format import ONLY_THE_CONNECTOR
 
 POLL_SECONDS = 0.5
 RESTART_SECONDS = 5.0  # time allowed for a restart to appear in Connect's status
@@ -376,4 +375,4 @@ def refuse_form(config: Mapping[str, str], definition: Definition, where: str) -
     problem = f"the connector's records cannot be reproduced: {first}"
     if others:
         problem += f" (also {', '.join(shown_name(deviation.key) for deviation in others)})"
-    raise Refused(problem, where=where, remedy=ONLY_THE_CONNECTOR)
+    raise Refused(problem, where=where, remedy=f"nothing was changed; {wire_form.remedy(first, definition)}")

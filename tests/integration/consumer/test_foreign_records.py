@@ -185,7 +185,7 @@ def test_a_retried_dead_letter_with_a_long_key_is_queued_under_that_key(bench: B
         until(lambda: app.counters.dead_letters == 1)
     (letter,) = letters(bench)
     with bench.database.connect() as conn:
-        assert dead_letter.retry(conn, [letter["position"]], "inbox", rate=0) == 1
+        assert len(dead_letter.retry(conn, [letter["position"]], "inbox", rate=0)) == 1
     assert bench.query("SELECT queue FROM inbox_job") == [(queue_of(dead_letter.event_of(letter)),)]
 
 

@@ -75,7 +75,7 @@ CASES: list[tuple[str, Change]] = [
     ("extended_headers", {"extended.headers.enabled": None}),
     ("tombstones_on_delete", {"tombstones.on.delete": None}),
     ("producer_acks", {"producer.override.acks": "1"}),
-    ("producer_idempotence", {"producer.override.enable.idempotence": "false"}),
+    ("producer_idempotence", {"producer.override.max.in.flight.requests.per.connection": "5"}),
     ("key_converter", {"key.converter": "org.apache.kafka.connect.json.JsonConverter"}),
     ("key_converter", {"key.converter": None}),
     ("header_converter", {"header.converter": "org.apache.kafka.connect.json.JsonConverter"}),

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from outbox_connectors.checks import check
 from outbox_connectors.connector import profile, record_format
 from outbox_connectors.connector.profile import render
 from outbox_connectors.connector.versions import Version
@@ -179,3 +180,12 @@ def test_event_id_header_names_are_derived_from_the_connector_config(
 def test_header_names_of_a_column_include_its_configured_alias() -> None:
     config = {**render(TEXT, debezium=V370, postgres_major=18), PLACEMENT: "occurred_at:header:when"}
     assert header_names(config, "occurred_at") == ("when", "occurred_at")
+
+
+@pytest.mark.parametrize(
+    "key", ["column.whitelist", "route.by.field", "table_include_list", "producer.acks", "config.providers"]
+)
+def test_a_property_without_effect_is_reported_by_the_checks_but_changes_no_record(key: str) -> None:
+    assert found({key: "${env:VALUE}"}) == found({key: "x"}) == []
+    config = {**render(TEXT, debezium=V370, postgres_major=18), key: "x"}
+    assert any(finding.cause.startswith(f"{key} ") for finding in check(config))

@@ -175,3 +175,38 @@ def test_reading_event_fields_of_a_malformed_kafka_record_raises_only_reject_err
         for name in ("id", "type", "key", "version", "occurred_at", "data"):
             with suppress(Reject):
                 getattr(event, name)
+
+
+def wrapped(payload: object) -> bytes:
+    return json.dumps(with_schema(payload), separators=(",", ":")).encode()
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        record(wrapped(json.dumps(DATA)), wrapped("42"), id=ID, eventType="Placed"),
+        record(wrapped(json.dumps(DATA)), wrapped("42"), id=ID, event_type="Placed"),
+        record(json.dumps(json.dumps(DATA)).encode(), b'"42"', id=ID, event_type="Placed"),
+        record(wrapped(json.dumps(DATA)), wrapped("42"), id=ID, messageType="Placed"),
+        record(wrapped(json.dumps(DATA)), wrapped("42"), ce_id=ID, ce_type="Placed"),
+        record(DATA, wrapped("42"), ce_id=ID, ce_type="Placed"),
+        record({"id": ID, "type": "Placed", "data": DATA}),
+    ],
+)
+def test_the_advice_for_an_unknown_format_gives_the_handler_its_payload(message: Message) -> None:
+    with pytest.raises(UntypedRecords) as stopped:
+        reader(None).read([message])
+
+    setting = stopped.value.remedy.removeprefix("set record=").partition(", which")[0]
+    (event,) = reader(foreign_layout(eval(setting))).read([message]).events
+    assert (str(event.id), event.key, event.data) == (ID, "42", DATA)
+
+
+def test_a_payload_of_our_outbox_may_look_like_the_envelope_of_connect() -> None:
+    message = record(wrapped(1), id=ID, event_type="Placed", event_version="1")
+    assert reader(None).read([message]).events[0].data == with_schema(1)
+
+
+def test_a_foreign_payload_may_be_a_text_that_starts_like_json() -> None:
+    message = record(b'"[urgent] call back"', id=ID, event_type="Placed")
+    assert reader(None).read([message]).events[0].data == "[urgent] call back"

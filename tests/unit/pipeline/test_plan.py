@@ -418,3 +418,25 @@ def test_apply_waits_for_a_topic_change_to_reach_the_brokers(seconds: float, sta
     answers = (ObjectPlan("topic", "t", seen) for seen in (State.MISSING, State.PRESENT, State.MISSING))
     step = ProvisioningStep("topic", "t", answers.__next__, lambda planned: None)
     assert plan_after_change(step, seconds).state is state
+
+
+@pytest.mark.parametrize(
+    ("name", "in_kafka", "same", "other"),
+    [
+        ("cleanup.policy", "compact,delete", "delete, compact", "compact"),
+        ("min.cleanable.dirty.ratio", "1.0E-4", "0.00010", "0.001"),
+        ("unclean.leader.election.enable", "false", "False", "true"),
+    ],
+)
+def test_topic_properties_are_compared_by_their_values(
+    name: str, in_kafka: str, same: str, other: str
+) -> None:
+    live = replace(live_topic(), config={name: in_kafka})
+    states = [event_topics.plan(live, replace(SPEC, config={name: value})).state for value in (same, other)]
+    assert [state is State.PRESENT for state in states] == [True, False]
+
+
+def test_a_list_is_printed_in_brackets_for_kafkas_tool() -> None:
+    live = replace(live_topic(), config={"cleanup.policy": "delete"})
+    planned = event_topics.plan(live, replace(SPEC, config={"cleanup.policy": "compact,delete"}))
+    assert "'cleanup.policy=[compact,delete]'" in planned.remedy

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from decimal import Decimal
 from typing import Final
 
 from confluent_kafka import KafkaError, KafkaException
@@ -40,6 +41,7 @@ _NARROWED_BY_CHANGE = frozenset({"cleanup.policy", "delete.retention.ms"})
 _CONNECT_TOPIC: Final = re.compile(r"connect.*(config|offset|status)", re.IGNORECASE)
 _KAFKA_TOPICS: Final = ("__consumer_offsets", "__transaction_state")
 _SERVERS: Final = shell.ShellVariable("KAFKA_SERVERS", "set it to the address of a broker")
+_NUMBER: Final = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)(e[+-]?[0-9]{1,3})?")
 _SAMPLED_ROWS: Final = 100_000
 _SOURCE: Final = "Kafka docs, replication"
 _ADD_REPLICAS: Final = "add replicas with kafka-reassign-partitions.sh"
@@ -90,7 +92,7 @@ def plan(
             "kafka-configs.sh --bootstrap-server {} --alter --topic {} --add-config {}",
             _SERVERS,
             spec.name,
-            f"{first.field}={first.want}",
+            f"{first.field}=[{first.want}]" if "," in first.want else f"{first.field}={first.want}",
         )
         return blocked(
             KIND,
@@ -177,11 +179,17 @@ def remove(definition: Definition, name: str) -> None:
 def _config(live: TopicState, spec: TopicSpec) -> Iterator[FieldChange]:
     for name, want in spec.config.items():
         have = live.config.get(name)
-        if have != want:
+        if have is None or _parsed(have) != _parsed(want):
             yield FieldChange(name, "not set" if have is None else have, want)
     limit = live.config.get("max.message.bytes")
     if "max.message.bytes" not in spec.config and limit and int(limit) < DEFAULT_TOPIC_LIMIT_BYTES:
         yield FieldChange("max.message.bytes", limit, str(DEFAULT_TOPIC_LIMIT_BYTES))
+
+
+def _parsed(value: str) -> frozenset[Decimal | str]:
+    """Read a topic property as Kafka does, which reports numbers, booleans and lists in its own spelling."""
+    entries = [entry.strip().lower() for entry in value.split(",")]
+    return frozenset(Decimal(entry) if _NUMBER.fullmatch(entry) else entry for entry in entries)
 
 
 def _narrows(change: FieldChange, live: TopicState) -> bool:

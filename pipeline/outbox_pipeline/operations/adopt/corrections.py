@@ -15,13 +15,19 @@ from outbox_connectors.checks.value_rules import EXPECTATIONS
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.connector.ownership import EXCLUDED, has_heartbeat_table, why_no_heartbeat
-from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, JSON_CONVERTER, TOPIC_MATCHES
+from outbox_connectors.connector.record_format import (
+    DELEGATING_CONVERTERS,
+    JSON_CONVERTER,
+    REGEX_ROUTER,
+    TOPIC_MATCHES,
+)
 from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.connector.versions import HAS_NO_DATA_MODE, PROVISIONING
-from outbox_connectors.definition import Definition, Encoding
+from outbox_connectors.definition import HEARTBEAT_ROUTER, Definition, Encoding
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, FindingKind
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.value_types import TOPIC_PLACEHOLDER
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.servers.postgres.auxiliary_tables import SUFFIXES
 
@@ -36,6 +42,7 @@ _SAFE_VALUES: Final[Mapping[str, Mapping[str, str]]] = {
     **{expected.code: {expected.key: expected.good[0]} for expected in EXPECTATIONS},
     "heartbeat_too_often": {"heartbeat.interval.ms": "10000"},
     "offset_mismatch_strategy": {"offset.mismatch.strategy": "no_validation"},
+    "producer_idempotence": {"producer.override.enable.idempotence": "true"},
     "snapshot_mode": {"snapshot.mode": "no_data"},
     "snapshot_threads": {"snapshot.max.threads": "1"},
 }
@@ -138,12 +145,27 @@ def _capturing_heartbeats(config: Mapping[str, str], definition: Definition) -> 
     if not passes_filters(config, table) and not view.get("table.exclude.list"):
         found["table.include.list"] = ",".join((*view.names("table.include.list"), profile.pattern(table)))
     if not view.option(view.routers[0], "predicate"):
-        found |= _bypassing_router(view, [definition.heartbeat_topic])
+        found |= _bypassing_router(view, [definition.heartbeat_table_topic])
     if found and (limit := view.number("guardrail.collections.max", 0)) > 0:
         found["guardrail.collections.max"] = str(limit + 1)
     if view.get("value.converter") in DELEGATING_CONVERTERS and not view.get(_DELEGATE):
         found |= {_DELEGATE: JSON_CONVERTER, f"{_DELEGATE}.schemas.enable": "false"}
     return found
+
+
+def _moving_heartbeats(config: Mapping[str, str], definition: Definition) -> dict[str, str]:
+    """Return the properties that rename the heartbeat topic, if it is named like the event topics."""
+    prefix, is_template, suffix = definition.kafka.topic.partition(TOPIC_PLACEHOLDER)
+    topic = definition.heartbeat_topic
+    if not (is_template and (topic.startswith(prefix) if prefix else suffix and topic.endswith(suffix))):
+        return {}
+
+    return {
+        "transforms": ",".join((*View(config).names("transforms"), HEARTBEAT_ROUTER)),
+        f"transforms.{HEARTBEAT_ROUTER}.type": REGEX_ROUTER,
+        f"transforms.{HEARTBEAT_ROUTER}.regex": profile.pattern(topic),
+        f"transforms.{HEARTBEAT_ROUTER}.replacement": f"__outbox-heartbeat.{definition.pipeline}",
+    }
 
 
 def _bypassing_router(view: View, topics: Sequence[str]) -> dict[str, str]:
@@ -181,17 +203,22 @@ def _other_tables(survey: Survey, definition: Definition) -> Iterator[Correction
         f"such rows go to {some_of(topics)}, which must exist or be created on demand"
     )
     if not why_no_heartbeat_table(survey, definition):  # a transformation takes only one predicate
-        topics.append(definition.heartbeat_topic)
+        topics.append(definition.heartbeat_table_topic)
     yield Correction("no_predicate", cause, _bypassing_router(view, topics))
 
 
 def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correction]:
     config = corrected(survey.connector.config, [*_own_tables(survey), *_other_tables(survey, definition)])
-    properties = (
-        {} if why_no_heartbeat_table(survey, definition) else _capturing_heartbeats(config, definition)
-    )
-    if not properties:
+    if why_no_heartbeat_table(survey, definition):
         return
+    properties, moving = _capturing_heartbeats(config, definition), _moving_heartbeats(config, definition)
+    if not properties:
+        if moving:
+            cause = f"subscribers to a pattern of the event topics also get {definition.heartbeat_topic}"
+            yield Correction("heartbeats_among_events", cause, moving)
+        return
+
+    properties |= moving
     if has_own_heartbeat(survey):
         cause = "delivery cannot be verified; after this change, a canary event verifies it"
         yield Correction("no_canary", cause, properties)

@@ -18,6 +18,7 @@ from outbox_connectors.connector.router_records import CONTEXT
 from outbox_connectors.connector.versions import has_property
 from outbox_connectors.connector.wire_form import placed_in
 from outbox_connectors.definition import (
+    HEARTBEAT_ROUTER,
     Connect,
     ConnectAuth,
     Definition,
@@ -285,13 +286,18 @@ def describe(survey: Survey, choices: AdoptionChoices, environ: Mapping[str, str
 def _tree(survey: Survey, choices: AdoptionChoices, admin_variable: str) -> Tree:
     connector, view = survey.connector, survey.connector.view
     alias = view.routers[0]
+    needed = {} if alias == "outbox" else {"transforms": alias, f"transforms.{alias}.type": ROUTER}
+    if HEARTBEAT_ROUTER in view.names("transforms"):  # from an earlier adoption
+        needed = {
+            key: value for key, value in view.config.items() if key.startswith(("transforms", "predicates"))
+        }
     return {
         "pipeline": choices.pipeline or pipeline_name(connector.name),
         "postgres": {
             "admin": Variable(admin_variable, "" if admin_variable == ADMIN_VARIABLE else None),
             "connector": _login(survey),
             "slot": view.get("slot.name"),
-            "publication": view.get("publication.name"),
+            "publication": view.get("publication.name").lower(),  # as pgoutput reads it
             "failover": survey.failover_slot,
         },
         "outbox": outbox_keys(
@@ -310,7 +316,7 @@ def _tree(survey: Survey, choices: AdoptionChoices, admin_variable: str) -> Tree
             "topic_prefix": view.get("topic.prefix"),
             "managed_by": choices.managed_by,
             "adopted": True,
-            "config": {} if alias == "outbox" else {"transforms": alias, f"transforms.{alias}.type": ROUTER},
+            "config": needed,
         },
     }
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
-from outbox_connectors.connector import profile
+from outbox_connectors.connector import profile, wire_form
 from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition, RowPolicy
@@ -190,7 +190,9 @@ def _find_limits(conn: Connection, survey: Survey, definition: Definition) -> tu
 
     Returns (number of records reproduced exactly, one message per limitation).
     """
-    equal, reasons = 0, [str(one) for one in deviations(profile.render_for_oldest(definition), definition)]
+    deviating = deviations(profile.render_for_oldest(definition), definition)
+    in_file = replace(definition, source="the definition file")
+    equal, reasons = 0, [f"{one}; {wire_form.remedy(one, in_file)}" for one in deviating]
     # Reading a table can run code written by the table's owner, who may not be trusted yet.
     readable = not trust.find_untrusted_of_outbox(conn, survey.table_name, trust.NAMED_BY_CONNECTOR)
     try:
