@@ -25,6 +25,7 @@ FOREIGN = {
     "hanging_transactions.py": "--bootstrap-server --command-config --isolation-level --max-messages "
     "--max-transaction-timeout --offset --property --start-offset --timeout-ms",
     "inbox.py": "--clean",
+    "providers.py": "--config --experimental",  # of Supabase's CLI
     "schema.py": "--clean",
     "task_failures.py": "--add --allow-principal --bootstrap-server --operation --transactional-id",
 }

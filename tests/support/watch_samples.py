@@ -273,7 +273,7 @@ def later(sample: Sample, seconds: float, *, wal: int = 0, reply: bool = True) -
     if not isinstance(sample.postgres, PostgresSample):
         return sample
     server = sample.postgres.server
-    sample = with_server(sample, clock=server.clock + seconds, wal_position=server.wal_position + wal)
+    sample = with_server(sample, clock=server.clock + seconds, wal_position=(server.wal_position or 0) + wal)
     if reply and postgres_of(sample).slots and (sender := postgres_of(sample).slots[0].sender):
         reply_at = sender.reply_at
         sample = with_sender(sample, reply_at=reply_at + seconds if reply_at is not None else None)

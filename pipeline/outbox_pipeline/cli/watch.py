@@ -22,9 +22,10 @@ from outbox_connectors.findings import Severity
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.service.signals import Stopping
-from outbox_connectors.shared.service.standard_output import reader_gone
+from outbox_connectors.shared.service.standard_output import never_blocking, reader_gone
 from outbox_connectors.shared.text import quantities
 from outbox_connectors.shared.text.escaping import excerpt_message
+from outbox_connectors.shared.text.formatting import size
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import FiniteRange, log_format_option
 from outbox_pipeline.cli.output import NOTHING, CommandResult
@@ -148,7 +149,8 @@ def watch(
     _check_options(observe, restart_failed, dry_run, heartbeat_only, once)
     options = WatchOptions(interval, store=not observe, only_ours=observe is None)
     if heartbeat_only:
-        return _run_heartbeat_only(invocation, replace(options, sample=False), once)
+        with never_blocking(_report_dropped):
+            return _run_heartbeat_only(invocation, replace(options, sample=False), once)
     if serve:
         listen_address(serve, "--serve")
     options = replace(
@@ -163,7 +165,12 @@ def watch(
         restart_dry_run=dry_run,
     )
     maintenance = maintenance if maintenance_every and not observe else False
-    return _watch(invocation, options, maintenance, keep_history=not no_history)
+    with never_blocking(_report_dropped):
+        return _watch(invocation, options, maintenance, keep_history=not no_history)
+
+
+def _report_dropped(dropped_bytes: int) -> None:
+    output.print_warning(f"{size(dropped_bytes)} of output were dropped while nobody was reading it")
 
 
 def _observes(invocation: Invocation, given: bool | None, *, writes: bool) -> bool | None:

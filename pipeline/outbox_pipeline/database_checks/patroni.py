@@ -16,6 +16,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.database_checks import server
 from outbox_pipeline.database_checks.server import LiveServer
 from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.postgres import providers
 from outbox_pipeline.servers.postgres.catalog import Slot
 
 _GUIDE: Final = "docs/how-to/fail-over.md"
@@ -25,7 +26,7 @@ _ASK_A_STANDBY: Final = "check each standby with outboxctl failover-check"
 def findings(conn: Connection, slot: Slot) -> Iterator[Finding]:
     """Yield a finding if Patroni runs this server and the slot is not known to survive a failover."""
     live = server.read(conn)
-    if live.managed_by == server.PATRONI and not live.in_recovery:
+    if live.provider is providers.PATRONI and not live.in_recovery:
         yield from judge(live, slot, _read_configuration(conn))
 
 

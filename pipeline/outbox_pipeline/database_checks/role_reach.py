@@ -17,6 +17,7 @@ from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import read_rows
+from outbox_pipeline.servers.postgres.providers import OWN_SERVER, PLUGINS, Provider
 
 SOURCE = "docs/how-to/secure.md#the-connectors-role"
 
@@ -133,20 +134,32 @@ def read(conn: Connection, definition: Definition) -> RoleReach | None:
     return replace(reach, rules=read_rows(conn, HbaRule, "read_hba_rules"))
 
 
-def findings(reach: RoleReach | None, definition: Definition) -> Iterator[Finding]:
+def findings(
+    reach: RoleReach | None, definition: Definition, provider: Provider = OWN_SERVER
+) -> Iterator[Finding]:
     """Yield warnings if the connector's database role has more access than it needs. Performs no I/O."""
     if reach is None:
         return
     login = definition.postgres.connector
-    yield from _logins(reach, login.user, login.database)
-    yield from _other_databases(reach, login.user, login.database)
+    if provider.has_superuser:
+        yield from _logins(reach, login.user, login.database)
+    yield from _other_databases(reach, login.user, login.database, provider)
     yield from _other_rights(reach, login.user)
     if "test_decoding" in (reach.plugins or ""):
-        yield _exposes(
-            "role_other_plugins",
-            f"role {login.user} can use the test_decoding plug-in to read changes to every table",
-            "if no slot uses test_decoding, remove it from output_plugin_libraries and reload PostgreSQL",
-        )
+        yield _other_plugins(reach.plugins or "", login.user, provider)
+
+
+def _other_plugins(plugins: str, role: str, provider: Provider) -> Finding:
+    cause = f"role {role} can use the test_decoding plug-in to read changes to every table"
+    how = f"remove it from {PLUGINS} and reload PostgreSQL"
+    if not provider.has_superuser:
+        others = [name.strip() for name in plugins.split(",") if "test_decoding" not in name]
+        how = provider.how_to_set(PLUGINS, ",".join(others))
+
+    finding = _exposes("role_other_plugins", cause, f"if no slot uses test_decoding, {how}")
+    return (
+        Finding(finding.code, Severity.OK, cause, finding.next_step) if PLUGINS in provider.fixed else finding
+    )
 
 
 def _logins(reach: RoleReach, role: str, database: str) -> Iterator[Finding]:
@@ -168,24 +181,27 @@ def _logins(reach: RoleReach, role: str, database: str) -> Iterator[Finding]:
         )
 
 
-def _other_databases(reach: RoleReach, role: str, database: str) -> Iterator[Finding]:
-    if reach.hba_readable:
+def _other_databases(reach: RoleReach, role: str, database: str, provider: Provider) -> Iterator[Finding]:
+    knows_rules = reach.hba_readable and provider.has_superuser  # a provider's rules cannot be changed
+    if knows_rules:
         names = [name for name in reach.databases if admitting(reach.rules, role, reach.memberships, name)]
         note, step = "", _hba_step(role, database)
     else:
         names = reach.databases
-        note = ", unless pg_hba.conf prevents it. The current user is not allowed to read that file"
-        step = (
-            "run outboxctl doctor as a superuser. Alternatively, grant CONNECT to the roles that use "
-            f"these databases, then revoke it from PUBLIC and {role}"
+        note, step = (
+            "",
+            f"grant CONNECT to the roles that use these databases, then revoke it from PUBLIC and {role}",
         )
+        if provider.has_superuser:
+            note = ", unless pg_hba.conf prevents it. The current user is not allowed to read that file"
+            step = f"run outboxctl doctor as a superuser. Alternatively, {step}"
     if names:
         cause = (
             f"role {role} can connect to other databases ({some_of(names, 5)}) and decode their changes{note}"
         )
         finding = _exposes("role_other_databases", cause, step)
         # PUBLIC has CONNECT by default, so without the rules, a warning would appear even for a secure setup.
-        yield finding if reach.hba_readable else Finding(finding.code, Severity.OK, cause, finding.next_step)
+        yield finding if knows_rules else Finding(finding.code, Severity.OK, cause, finding.next_step)
 
 
 def _other_rights(reach: RoleReach, role: str) -> Iterator[Finding]:

@@ -13,13 +13,12 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
-from outbox_pipeline.servers.postgres import catalog, read_rows, server_major
+from outbox_pipeline.servers.postgres import catalog, providers, read_rows, server_major
 from outbox_pipeline.servers.postgres.positions import PLUGIN
 from outbox_pipeline.servers.postgres.shell_commands import psql
 
 KIND = "server"
 WRONG_SETTING = "server_setting"  # the code of the finding
-PATRONI = "Patroni"
 
 STATUS_INTERVAL_MS = 10_000  # Debezium's status.update.interval.ms
 _SHOW_UNUSED_SLOTS = "SELECT * FROM pg_replication_slots WHERE NOT active"
@@ -32,7 +31,7 @@ class LiveServer:
     in_recovery: bool
     settings: Mapping[str, Mapping[str, Any]]
     senders: int
-    managed_by: str = ""  # the managed service, if one was detected; these forbid ALTER SYSTEM
+    provider: providers.Provider = providers.OWN_SERVER
     major: int = 0
     slots: Sequence[catalog.Slot] = ()
     physical_senders: int = 0
@@ -93,7 +92,8 @@ class WrongSetting:
 def read(conn: Connection) -> LiveServer:
     """Read the PostgreSQL settings that logical decoding depends on."""
     slots = tuple(catalog.read_slots(conn).values())
-    return replace(read_rows(conn, LiveServer, "read_server")[0], major=server_major(conn), slots=slots)
+    (live,) = read_rows(conn, LiveServer, "read_server")
+    return replace(live, provider=providers.read(conn), major=server_major(conn), slots=slots)
 
 
 def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
@@ -119,43 +119,8 @@ def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
     )
 
 
-# Where settings are changed on each managed service, since ALTER SYSTEM is not available or is overridden.
-_PLACES = {
-    "Amazon RDS": "in the instance's DB parameter group",
-    "Cloud SQL": "as a database flag of the instance",
-    "Azure": "as a server parameter of the instance",
-    PATRONI: "under postgresql.parameters, with patronictl edit-config",
-}
-_LOGICAL = {
-    "Amazon RDS": "rds.logical_replication = 1",
-    "Cloud SQL": "cloudsql.logical_decoding = on",
-    "Azure": "wal_level = logical",
-    PATRONI: "wal_level = logical",
-}
-
-
-def _set(live: LiveServer, setting: str, value: str, how: str = "", *, then: str = "reload") -> str:
-    """Return instructions for the user on how to change a server setting.
-
-    If no exact `value` can be recommended, pass a description as `how`, such as "to a size that the disk can
-    hold". `then` is "reload" or "restart".
-    """
-    if place := _PLACES.get(live.managed_by):
-        wanted = f"{setting} {how}" if how else f"{setting} = {value}"
-        restart = ", and restart the instance" if then == "restart" else ""
-        return f"on {live.managed_by}, set {wanted} {place}{restart}"
-    literal = value if value.isdigit() else f"'{value}'"
-    return f"run ALTER SYSTEM SET {setting} {how or f'= {literal}'}, then {then} PostgreSQL"
-
-
-def _set_wal_level(managed_by: str) -> str:
-    if managed_by in _LOGICAL:
-        return f"on {managed_by}, set {_LOGICAL[managed_by]} {_PLACES[managed_by]}, and restart the instance"
-    return "run ALTER SYSTEM SET wal_level = 'logical', then restart PostgreSQL"
-
-
 def _alter_system(live: LiveServer, setting: str, value: object) -> str:
-    return "" if live.managed_by else f"ALTER SYSTEM SET {setting} = {value}"
+    return f"ALTER SYSTEM SET {setting} = {value}" if live.provider is providers.OWN_SERVER else ""
 
 
 def wrong_settings(
@@ -165,13 +130,17 @@ def wrong_settings(
     if not live.can_decode:
         yield WrongSetting(
             FieldChange("wal_level", str(live.text("wal_level")), "logical"),
-            _set_wal_level(live.managed_by),
+            live.provider.how_to_enable_decoding(),
             _alter_system(live, "wal_level", "logical"),
         )
 
     libraries = live.text("output_plugin_libraries")
     if plugin and libraries is not None and plugin not in [name.strip(' "') for name in libraries.split(",")]:
         remedy = f"add {plugin} to output_plugin_libraries and reload PostgreSQL"
+        if not live.provider.has_superuser:
+            remedy = live.provider.how_to_set(
+                "output_plugin_libraries", f"{libraries}, {plugin}".lstrip(", ")
+            )
         if plugin != PLUGIN:
             remedy = (
                 f'set plugin.name="{PLUGIN}", which is built in. Alternatively, install the plug-in, {remedy}'
@@ -193,49 +162,51 @@ def findings(live: LiveServer) -> Iterator[Finding]:
             "wal_level_with_standby",
             "wal_level is replica, and there is a standby. If the primary loses its last logical slot, "
             "which can happen during a recovery, the logical slots on its standbys are invalidated too",
-            _set_wal_level(live.managed_by),
+            live.provider.how_to_enable_decoding(),
         )
 
+    for code, cause, setting, value in _risky_settings(live):
+        if setting not in live.provider.fixed:
+            remedy = live.provider.how_to_set(setting, value, restart=setting == "max_wal_senders")
+            yield _warning(code, cause, remedy)
+
+
+def _risky_settings(live: LiveServer) -> Iterator[tuple[str, str, str, str]]:
+    """Yield the finding's code, its cause, the setting and a better value."""
     timeout = live.number("wal_sender_timeout")
     if timeout == 0:
-        yield _warning(
-            "wal_sender_timeout",
-            "wal_sender_timeout is off, so a dead session can keep the slot in use after a connection "
-            "failure",
-            _set(live, "wal_sender_timeout", "60s"),
+        cause = (
+            "wal_sender_timeout is off, so a dead session can keep the slot in use after a connection failure"
         )
+        yield "wal_sender_timeout", cause, "wal_sender_timeout", "60s"
     elif timeout is not None and timeout < 2 * STATUS_INTERVAL_MS:
-        yield _warning(
-            "wal_sender_timeout",
+        cause = (
             f"wal_sender_timeout is {timeout} ms, which is too short because the connector reports its "
-            f"status only every {STATUS_INTERVAL_MS} ms",
-            _set(live, "wal_sender_timeout", "60s"),
+            f"status only every {STATUS_INTERVAL_MS} ms"
         )
+        yield "wal_sender_timeout", cause, "wal_sender_timeout", "60s"
 
     if live.number("idle_in_transaction_session_timeout") == 0:
-        yield _warning(
-            "idle_transactions",
+        cause = (
             "idle_in_transaction_session_timeout is off, so a forgotten transaction can retain WAL "
-            "indefinitely and block the creation of slots",
-            _set(live, "idle_in_transaction_session_timeout", "10min"),
+            "indefinitely and block the creation of slots"
         )
+        yield "idle_transactions", cause, "idle_in_transaction_session_timeout", "10min"
 
     if live.number("idle_replication_slot_timeout"):
-        yield _warning(
-            "idle_slot_timeout",
+        cause = (
             "idle_replication_slot_timeout is on, so a connector that is down for longer than the timeout "
-            "loses its slot",
-            _set(live, "idle_replication_slot_timeout", "0"),
+            "loses its slot"
         )
+        yield "idle_slot_timeout", cause, "idle_replication_slot_timeout", "0"
 
     senders = live.number("max_wal_senders")
     if senders is not None and catalog.nearly_full(live.senders, senders):
-        yield _warning(
-            "no_spare_senders",
+        cause = (
             f"max_wal_senders is {senders}, with {live.senders} in use, so new replication clients might be "
-            "refused",
-            _set(live, "max_wal_senders", str(senders + 4), then="restart"),
+            "refused"
         )
+        yield "no_spare_senders", cause, "max_wal_senders", str(senders + 4)
 
 
 def _warning(code: str, cause: str, remedy: str) -> Finding:
@@ -254,7 +225,7 @@ def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator
             want = f"more than {used}" if needed == 1 else f"at least {used + needed}"
             change = FieldChange(setting, f"{limit}, {in_use} in use", want)
             explanation = f"{setting} is {limit} ({in_use} in use) but must be {want}"
-            raise_limit = _set(live, setting, str(used + needed + 3), then="restart")
+            raise_limit = live.provider.how_to_set(setting, str(used + needed + 3), restart=True)
             unused = _unused_slots(live) if setting == "max_replication_slots" else []
             if not unused:
                 statement = _alter_system(live, setting, used + needed + 3)

@@ -60,7 +60,7 @@ def change_role(shard: Pipeline, execute: Callable[[ObjectPlan], None], planned:
     if not any(map(debezium_connector.rejects_password, complaints)):
         return
 
-    shard.conn.execute(statements.compose("alter_role_password", role=role, verifier=former or None))
+    shard.conn.execute(statements.compose("alter_role_password", role=role, password=former or None))
     if not was_pending:
         clear_restart_pending(shard)
     raise Failed(

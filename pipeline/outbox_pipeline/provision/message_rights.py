@@ -20,6 +20,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, on_one_line, text_of
 from outbox_pipeline.servers.postgres import catalog, read_rows
+from outbox_pipeline.servers.postgres.providers import OWN_SERVER, Provider
 
 KIND = "function"
 NAME = "pg_logical_emit_message"
@@ -66,17 +67,21 @@ def plan(conn: Connection, definition: Definition) -> ObjectPlan:
     return ObjectPlan(KIND, NAME, State.DIFFERENT, changes=changes, statement=shown, sql=revoke, why=REASON)
 
 
-def findings(live: LiveMessageRights) -> Iterator[Finding]:
-    """Yield a warning for `doctor` if PUBLIC is allowed to execute `pg_logical_emit_message`. No I/O."""
-    if live.public:
-        yield Finding(
-            "messages_public",
-            Severity.WARNING,
-            f"PUBLIC may execute {NAME}, which {REASON}",
-            NextStep(
-                "set postgres.restrict_messages: true, and run outboxctl apply as the owner of the function "
-                f"(a superuser); {AFFECTED}"
-            ),
-            "measured on Debezium 3.7.0.Final",
-            kind=FindingKind.EXPOSES,
-        )
+def findings(live: LiveMessageRights, provider: Provider = OWN_SERVER) -> Iterator[Finding]:
+    """Yield a finding for `doctor` if PUBLIC is allowed to execute `pg_logical_emit_message`. No I/O.
+
+    It is only a note where no user can revoke that privilege.
+    """
+    if not live.public:
+        return
+
+    cause = f"PUBLIC may execute {NAME}, which {REASON}"
+    if not (provider.has_superuser or live.ours):
+        step = NextStep(f"only {provider.name} can revoke that, so give logins only to those you trust")
+        yield Finding("messages_public", Severity.OK, cause, step)
+        return
+
+    owner = "the owner of the function" + " (a superuser)" * provider.has_superuser
+    step = NextStep(f"set postgres.restrict_messages: true, and run outboxctl apply as {owner}; {AFFECTED}")
+    source = "measured on Debezium 3.7.0.Final"
+    yield Finding("messages_public", Severity.WARNING, cause, step, source, kind=FindingKind.EXPOSES)

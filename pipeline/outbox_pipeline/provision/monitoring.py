@@ -74,12 +74,14 @@ def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan
             why = f"does not exist, and {rights.role} may not create roles"
             missing = ObjectPlan(roles.KIND, name, State.MISSING)
             return not_permitted(missing, why, f"{on_one_line(ddl)}, or remove it from watch.roles")
+        if password and (refusal := roles.refuse_unencrypted(name, rights)):
+            return refusal
         ddl.append(sql.SQL("COMMENT ON ROLE {} IS {}").format(role, COMMENT))
     shown = text_of(ddl)
 
     stored = roles.read_verifier(conn, name) if live.created and rights.superuser else None
     if password and (ddl or (stored is not None and roles.scram_matches(password, stored) is not True)):
-        statement, note = roles.new_password(role, password)
+        statement, note = roles.new_password(role, password, rights)
         ddl.append(statement)
         shown += note
 

@@ -139,7 +139,7 @@ def plan_role(
     shown = text_of(to_execute)
     if stored is not None and login.role_password and scram_matches(login.role_password, stored) is not True:
         changes.append(FieldChange("password", "another" if stored else "none", "role_password"))
-        statement, note = new_password(role, login.role_password)
+        statement, note = new_password(role, login.role_password, rights)
         to_execute.append(statement)
         shown += note
 
@@ -158,9 +158,10 @@ def plan_role(
     )
     if not (rights.superuser or (rights.may_create_replication_role and live.ours)):
         why = f"lacks {changes[0].want}, and {rights.role} may not alter it"
-        return not_permitted(
-            planned, why, f"ALTER ROLE {quoted(login.user)} LOGIN REPLICATION, as a superuser"
-        )
+        allow = f"ALTER ROLE {quoted(login.user)} LOGIN REPLICATION"
+        if rights.on_rds:
+            allow = f"ALTER ROLE {quoted(login.user)} LOGIN; GRANT rds_replication TO {quoted(login.user)}"
+        return not_permitted(planned, why, f"{allow}, as {rights.provider.administrator}")
     return planned
 
 
@@ -169,10 +170,27 @@ def replaces_password(planned: ObjectPlan) -> bool:
     return any(change.field == "password" for change in planned.changes)
 
 
-def new_password(role: sql.Identifier, password: Secret) -> tuple[sql.Composed, str]:
+def new_password(role: sql.Identifier, password: Secret, rights: Rights) -> tuple[sql.Composed, str]:
     """Return the statement that sets a role's password, and the line that a plan shows in its place."""
-    statement = statements.compose("alter_role_password", role=role, verifier=scram_verifier(password))
-    return statement, f"\n-- apply sets the password of {role.as_string(None)}, as a SCRAM-SHA-256 verifier"
+    statement = statements.compose("alter_role_password", role=role, password=_as_sent(password, rights))
+    form = "in plain text, over TLS" if _sends_plain_text(rights) else "as a SCRAM-SHA-256 verifier"
+    return statement, f"\n-- apply sets the password of {role.as_string(None)}, {form}"
+
+
+def refuse_unencrypted(name: str, rights: Rights) -> ObjectPlan | None:
+    """Return a blocked plan for a missing role if its password can be sent neither hashed nor encrypted."""
+    if rights.provider.takes_hashed_passwords or rights.uses_tls:
+        return None
+    why = f"does not exist. {rights.provider.name} takes only a plain password, and this session has no TLS"
+    return blocked(KIND, name, why, "add sslmode=verify-full to postgres.admin")
+
+
+def _sends_plain_text(rights: Rights) -> bool:
+    return rights.uses_tls and not rights.provider.takes_hashed_passwords
+
+
+def _as_sent(password: Secret, rights: Rights) -> str:
+    return password.value if _sends_plain_text(rights) else scram_verifier(password)
 
 
 def _plan_missing_role(definition: Definition, rights: Rights) -> ObjectPlan:
@@ -190,9 +208,14 @@ def _plan_missing_role(definition: Definition, rights: Rights) -> ObjectPlan:
         remedy = (
             f"run as a superuser: CREATE ROLE {quoted(login.user)} LOGIN REPLICATION, and give it a password"
         )
-        if rights.server_major >= 16 and not rights.only_monitors:
+        if not rights.provider.has_superuser:
+            remedy = f"run apply as {rights.provider.administrator} that has CREATEROLE"
+        elif rights.server_major >= 16 and not rights.only_monitors:
             remedy += f"; or ALTER ROLE {quoted(rights.role)} CREATEROLE REPLICATION"
         return not_permitted(ObjectPlan(KIND, login.user, State.MISSING), why, remedy)
+
+    if refusal := refuse_unencrypted(login.user, rights):
+        return refusal
 
     create = "create_role_on_rds" if rights.on_rds else "create_role"
     without_password = (
@@ -201,7 +224,7 @@ def _plan_missing_role(definition: Definition, rights: Rights) -> ObjectPlan:
     grants = [statements.compose("grant_rds_replication", role=role)] if rights.on_rds else []
     shown = text_of([statements.compose(without_password, role=role), *grants])
     to_execute = (
-        statements.compose(create, role=role, verifier=scram_verifier(login.role_password)),
+        statements.compose(create, role=role, password=_as_sent(login.role_password, rights)),
         *grants,
     )
     return ObjectPlan(KIND, login.user, State.MISSING, statement=shown, sql=to_execute)

@@ -286,7 +286,13 @@ class Rows:
         return [row[0] for row in self.conn.execute(statements.get("relay_read_writers"), table)]
 
     def read_log_end(self) -> int:
-        """Return a WAL position that is later than the commit of every visible row."""
+        """Return a WAL position that a slot reaches only after the commit of every visible row.
+
+        Without a slot, no WAL function is called, because Aurora may reject them. Any future slot begins
+        after those commits, so the lowest valid position will do.
+        """
+        if not (own_slots(self.state, self._definition) or self._fetch_one("reconcile_has_slot", {})[0]):
+            return 1
         return int(self._fetch_one("reconcile_read_log_end", {})[0])
 
     def read_unchanged_in(self, conn: Connection) -> Rows:

@@ -388,9 +388,7 @@ WHERE c.relkind IN ('r', 'p')
 SELECT
     r.rolsuper OR EXISTS (
         SELECT FROM pg_roles AS g
-        WHERE pg_has_role(r.oid, g.oid, 'MEMBER') AND g.rolname IN (
-            'rds_superuser', 'cloudsqlsuperuser', 'alloydbsuperuser', 'azure_pg_admin', 'neon_superuser'
-        )
+        WHERE pg_has_role(r.oid, g.oid, 'MEMBER') AND g.rolname IN (%(admin_role)s, 'alloydbsuperuser')
     ) AS may_publish_all,
     has_database_privilege(r.oid, current_database(), 'CREATE') AS may_create,
     EXISTS (

@@ -108,6 +108,11 @@ FROM ({rows}) AS o
 WHERE key = ANY (%(keys)s::text[]) AND rank IS NOT NULL AND id NOT IN (SELECT unnest(%(ids)s::{id_type}[]))
 GROUP BY kind, key
 
+-- name: reconcile_has_slot
+-- Find out whether this database has a logical slot, or may get an existing one from its primary.
+SELECT EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database())
+    OR pg_is_in_recovery() AND current_setting('wal_level') = 'logical'
+
 -- name: reconcile_read_log_end
 -- Read a WAL position, in bytes, after the commit of every row that is visible now.
 SELECT (

@@ -5,8 +5,8 @@
 ALTER ROLE {role} LOGIN REPLICATION
 
 -- name: alter_role_password
--- Set the role's password, as a SCRAM verifier from which it cannot be read back.
-ALTER ROLE {role} PASSWORD {verifier}
+-- Set the role's password. It is a SCRAM verifier, unless the provider rejects those.
+ALTER ROLE {role} PASSWORD {password}
 
 -- name: clear_restart_pending
 -- Record that every task has read the role's new password. Needs a superuser.
@@ -14,11 +14,11 @@ ALTER ROLE {role} RESET outbox.restart_pending
 
 -- name: create_role
 -- Create the connector's role: it may log in and read replication slots. Needs CREATEROLE with REPLICATION, or a superuser.
-CREATE ROLE {role} LOGIN REPLICATION NOSUPERUSER NOCREATEDB NOCREATEROLE PASSWORD {verifier}
+CREATE ROLE {role} LOGIN REPLICATION NOSUPERUSER NOCREATEDB NOCREATEROLE PASSWORD {password}
 
 -- name: create_role_on_rds
 -- Create the connector's role on Amazon RDS, where customers' roles cannot have the attribute REPLICATION. Needs CREATEROLE.
-CREATE ROLE {role} LOGIN NOCREATEDB NOCREATEROLE PASSWORD {verifier}
+CREATE ROLE {role} LOGIN NOCREATEDB NOCREATEROLE PASSWORD {password}
 
 -- name: create_role_on_rds_without_password
 -- Create the connector's role on Amazon RDS; its password is not part of this script, set it with \password.

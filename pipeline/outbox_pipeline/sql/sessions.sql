@@ -51,22 +51,19 @@ SELECT
         )
     ) AS settings,
     (SELECT count(*) FROM pg_stat_replication) AS senders,
-    (SELECT count(*) FROM pg_stat_replication JOIN pg_stat_activity USING (pid) WHERE datid IS NULL) AS physical_senders,
-    (
-        SELECT CASE
-            WHEN bool_or(rolname = 'rds_superuser') THEN 'Amazon RDS'
-            WHEN bool_or(rolname = 'cloudsqlsuperuser') THEN 'Cloud SQL'
-            WHEN bool_or(rolname = 'azure_pg_admin') THEN 'Azure'
-            WHEN (  -- it passes these on the command line, where nobody else has a reason to
-                SELECT bool_and(source = 'command line')
-                FROM pg_settings
-                WHERE name IN ('cluster_name', 'wal_log_hints', 'track_commit_timestamp')
-            ) THEN 'Patroni'
-            ELSE ''
-        END
-        FROM pg_roles
-        WHERE rolname IN ('rds_superuser', 'cloudsqlsuperuser', 'azure_pg_admin')
-    ) AS managed_by
+    (SELECT count(*) FROM pg_stat_replication JOIN pg_stat_activity USING (pid) WHERE datid IS NULL) AS physical_senders
+
+-- name: read_provider_marks
+-- Read the signs of who runs the server: those of `marks` that are roles or functions of pg_catalog, and 'patroni'.
+-- Patroni passes three settings on the command line, where nobody else has a reason to.
+SELECT ARRAY(
+    SELECT rolname::text FROM pg_roles WHERE rolname = ANY(%(marks)s::name[])
+    UNION ALL
+    SELECT proname::text FROM pg_proc WHERE proname = ANY(%(marks)s::name[]) AND pronamespace = 'pg_catalog'::regnamespace
+    UNION ALL
+    SELECT 'patroni' FROM pg_settings WHERE name IN ('cluster_name', 'wal_log_hints', 'track_commit_timestamp')
+    HAVING bool_and(source = 'command line')
+) AS marks
 
 -- name: read_server_address
 -- Read the address at which the server accepted this session (NULL on a Unix socket), its port, its system identifier, and whether it is a standby.

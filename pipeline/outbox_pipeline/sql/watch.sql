@@ -152,24 +152,18 @@ totals AS (
     FROM tree
     WHERE relkind = 'r'
 ),
-position AS (
-    SELECT CASE
-        WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn()
-        ELSE greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())
-    END AS lsn
-),
-checkpoint AS (SELECT * FROM pg_control_checkpoint())
+checkpoint AS (SELECT CAST({checkpoint} AS jsonb) AS last)
 SELECT jsonb_build_object(
     'server', jsonb_build_object(
         'version', CAST(current_setting('server_version_num') AS integer),
-        'system_identifier', CAST((SELECT system_identifier FROM pg_control_system()) AS text),
-        'timeline', (SELECT timeline_id FROM checkpoint),
+        'system_identifier', {system_identifier},
+        'timeline', (SELECT last -> 'timeline' FROM checkpoint),
         'started_at', extract(epoch FROM pg_postmaster_start_time()),
         'clock', extract(epoch FROM clock_timestamp()),
         'in_recovery', pg_is_in_recovery(),
-        'wal_position', coalesce(pg_wal_lsn_diff((SELECT lsn FROM position), '0/0'), 0),
-        'redo_position', pg_wal_lsn_diff((SELECT redo_lsn FROM checkpoint), '0/0'),
-        'checkpoint_at', extract(epoch FROM (SELECT checkpoint_time FROM checkpoint)),
+        'wal_position', {wal_position},
+        'redo_position', (SELECT last -> 'redo' FROM checkpoint),
+        'checkpoint_at', (SELECT last -> 'at' FROM checkpoint),
         -- Ignore failures from before the server started, because archiving may have been turned off since.
         'archive_failing', (
             SELECT coalesce(last_failed_time > greatest(last_archived_time, pg_postmaster_start_time()), FALSE)
@@ -180,15 +174,14 @@ SELECT jsonb_build_object(
         'free_wal_senders', CAST(current_setting('max_wal_senders') AS integer) - (SELECT count(*) FROM pg_stat_replication),
         'monitor', pg_has_role('pg_monitor', 'USAGE')
     ),
-    'may_list_wal', has_function_privilege('pg_ls_waldir()', 'EXECUTE')
-        AND has_function_privilege('pg_ls_archive_statusdir()', 'EXECUTE'),
+    'denied', ({watch_find_denied}),
     'settings', (
         SELECT jsonb_object_agg(name, jsonb_build_array(setting, unit))
         FROM pg_settings WHERE name = ANY(%(settings)s)
     ),
     'slots', (SELECT coalesce(jsonb_agg(s), '[]') FROM ({read_slots}) AS s),
     'publications', ({read_publication_comments}),
-    'identity', ({identity_read}),
+    'identity', {identity},
     'transactions', (
         SELECT coalesce(jsonb_agg(t ORDER BY greatest(t.xid_age, t.xmin_age) DESC), '[]')
         FROM (SELECT * FROM ({read_transactions}) AS every ORDER BY greatest(xid_age, xmin_age) DESC LIMIT 20) AS t
@@ -260,17 +253,44 @@ JOIN pg_class AS c ON c.oid = r.prrelid
 JOIN pg_namespace AS n ON n.oid = c.relnamespace
 WHERE p.pubname = %(publication)s AND n.nspname = %(schema)s AND c.relname = %(table)s
 
--- name: watch_wal_files
--- Read the total size of the files in pg_wal, and since when the oldest of them has waited for the archiver.
--- Needs EXECUTE on both functions, which pg_monitor has; reads no table.
-SELECT jsonb_build_object(
-    'bytes', coalesce(sum(size), 0),
-    'unarchived_since', (
-        SELECT extract(epoch FROM min(s.modification)) FROM pg_ls_archive_statusdir() AS s
-        WHERE right(s.name, 6) = '.ready' AND current_setting('archive_mode') <> 'off'
-    )
-) AS files
-FROM pg_ls_waldir()
+-- name: watch_find_denied
+-- List those of these functions that the server lacks, or that this role may not execute.
+SELECT ARRAY(
+    SELECT signature FROM unnest(CAST(%(functions)s AS text[])) AS signature
+    WHERE has_function_privilege(to_regprocedure(signature), 'EXECUTE') IS NOT TRUE
+)
+
+-- name: watch_read_checkpoint
+-- Read the timeline, the redo position and the start time of the last checkpoint.
+SELECT jsonb_build_object('timeline', timeline_id, 'redo', redo_lsn - '0/0', 'at', extract(epoch FROM checkpoint_time))
+FROM pg_control_checkpoint()
+
+-- name: watch_read_spill_file_bytes
+-- Add up the files in which the slots' readers keep large transactions. Needs pg_monitor and PostgreSQL 15.
+SELECT CAST(coalesce(sum(file.size), 0) AS bigint)
+FROM (SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' AND active) AS slot,
+    pg_ls_replslotdir(slot.slot_name) AS file
+WHERE file.name <> 'state'
+
+-- name: watch_read_system_identifier
+-- Read the server's system identifier.
+SELECT CAST(system_identifier AS text) FROM pg_control_system()
+
+-- name: watch_read_unarchived_since
+-- Read since when the oldest WAL file has waited for the archiver. Needs pg_monitor.
+SELECT CAST(extract(epoch FROM min(modification)) AS float8) FROM pg_ls_archive_statusdir()
+WHERE right(name, 6) = '.ready' AND current_setting('archive_mode') <> 'off'
+
+-- name: watch_read_wal_dir_bytes
+-- Add up the files in pg_wal. Needs pg_monitor.
+SELECT CAST(coalesce(sum(size), 0) AS bigint) FROM pg_ls_waldir()
+
+-- name: watch_read_wal_position
+-- Read the end of the WAL, in bytes: written on a primary, received or replayed on a standby.
+SELECT coalesce(
+    CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() ELSE greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) END - '0/0',
+    0
+)
 
 -- name: watch_count_inbox_dead_letters
 -- Count the dead letters of the consumers in these groups, up to `limit` for each. Reads only the names of consumers and groups.

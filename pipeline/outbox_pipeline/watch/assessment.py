@@ -34,7 +34,8 @@ from outbox_pipeline.watch.rules import (
     slot,
     tables,
 )
-from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.sources.optional_functions import FUNCTIONS
+from outbox_pipeline.watch.sources.sample import IDENTITY, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import UnreachableSource, Verdict, rank
 
@@ -238,6 +239,8 @@ def _warnings(facts: Facts) -> Iterator[str]:
         yield facts.connect.too_old
     if sample.identity_problem and sample.other_database is None:
         yield f"{NOT_CHECKED}: {sample.identity_problem}"
+    elif facts.postgres is not None and IDENTITY in facts.postgres.server.unknown:
+        yield f"{NOT_CHECKED}: this session cannot call {FUNCTIONS[IDENTITY]}"
     if sample.disk.problem:
         yield sample.disk.problem
     if sample.reconciliation and sample.reconciliation.started_over:
@@ -281,6 +284,9 @@ def _notes(facts: Facts) -> Iterator[str]:
             "without pg_monitor, this role cannot see the size of pg_wal, the age of transactions or the "
             "connector's status updates. To fix this, GRANT pg_monitor to the role"
         )
+    elif facts.postgres is not None and (unknown := facts.postgres.server.unknown):
+        functions = ", ".join(FUNCTIONS[figure] for figure in unknown)
+        yield f"some figures are unknown, because this server does not offer {functions}"
 
 
 def without_connect(of_slot: Assessment, outage: UnreachableSource, *, is_its_slot: bool) -> Assessment:
@@ -442,24 +448,24 @@ class AssessmentLog:
         self.answer: Assessment | None = None
         self.changes: tuple[VerdictChange, ...] = ()  # of verdict or severity, oldest first
         self.counts = WatchCounts()  # sample counters only; `RunningWatch.counts` adds the rest
-        self._answered_at = float("-inf")
+        self._sampled_at = float("-inf")
 
     def step(self) -> Assessment:
         """Call `assess`, then store and return its result. If `assess` raises, the state is unchanged."""
         began = self._clock()
         answer = self._assess()
-        self._answered_at, counts = self._clock(), self.counts
+        self._sampled_at, counts = began, self.counts
 
         changed = self.answer is None or self.answer.verdict.key != answer.verdict.key
         if changed or self.changes[-1].verdict.severity is not answer.verdict.severity:
             change = VerdictChange(answer.facts.sample.at, answer.verdict)
             self.changes = (*self.changes, change)[-CHANGES_KEPT:]
 
-        seconds = self._answered_at - began
+        seconds = self._clock() - began
         self.counts = replace(counts, samples=counts.samples + 1, sample_seconds=seconds)
         self.answer = answer  # set last, so that other threads never see it before its age and change
         return answer
 
     def age(self) -> float:
-        """Return the age of the last assessment in seconds, or infinity if there has been none."""
-        return self._clock() - self._answered_at
+        """Return the seconds since the last sample was begun, or infinity if there has been none."""
+        return self._clock() - self._sampled_at

@@ -68,11 +68,12 @@ INSERTS["add_event_once"] = lambda payload: inserts.add_event(payload, once=True
 TODAY = date(2026, 11, 29)
 BYTEA = TableName("public", "outbox_bytea")
 # What the placeholders of a statement stand for, where it is no identifier.
-LITERALS = {"slot", "verifier", "first", "behind", "operations", "aggregate_type_pattern", "comment"}
+LITERALS = {"slot", "password", "first", "behind", "operations", "aggregate_type_pattern", "comment"}
 LITERALS |= {"dotted", "underscored", "snapshot"}
-EMBEDDED = ("read_slots", "read_transactions", "read_publication_comments", "identity_read")
+EMBEDDED = ("read_slots", "read_transactions", "read_publication_comments", "watch_find_denied")
 WORDS = {
     **{name: sql.SQL(statements.get(name)) for name in EMBEDDED},
+    **dict.fromkeys(("checkpoint", "system_identifier", "wal_position", "identity"), sql.NULL),
     "oids": sql.Literal("{}"),
     "outbox_counts": sql.SQL(statements.get("watch_row_counts")).format(oids=sql.Literal("{}")),
     "names": sql.Literal("pg_class"),
@@ -118,6 +119,8 @@ def test_every_pipeline_sql_statement_is_accepted_by_postgres(site: Site) -> Non
         for statement in relay_ddl(row_format.read(conn, site.definition)):
             conn.execute(statement)
         ours = [name for name in NAMES if not (name in RELAY_QUERIES and name.endswith("_adopted"))]
+        if server_major(conn) < 15:
+            ours.remove("watch_read_spill_file_bytes")
         refused = {name: reason for name in ours if (reason := _refusal(conn, site, name))}
     assert not refused, "\n".join(f"{name}: {reason}" for name, reason in refused.items())
 

@@ -19,6 +19,7 @@ from fixtures.tiers import on_each
 from outbox_connectors.definition import CaptureShard, TableName
 from outbox_connectors.errors import Unreachable
 from outbox_pipeline import sql
+from outbox_pipeline.watch.sources.optional_functions import FUNCTIONS
 from outbox_pipeline.watch.sources.postgres import SETTINGS, PostgresSource, sample_statement
 from outbox_pipeline.watch.sources.sample import PostgresSample, WatchedNames
 from support.waiting import until
@@ -162,6 +163,7 @@ def test_the_postgres_monitoring_query_takes_only_access_share_locks(place: Plac
             "heartbeat_sender": "",
             "id": "id",
             "settings": list(SETTINGS),
+            "functions": list(FUNCTIONS.values()),
         }
         conn.execute(sample_statement(), parameters)
         locks = conn.execute(

@@ -30,8 +30,9 @@ from outbox_pipeline.servers.kafka import topic_reader
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, psql
 from outbox_pipeline.watch.assessment import Assessment, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
-from outbox_pipeline.watch.output import notify, page, view
+from outbox_pipeline.watch.output import notify, view
 from outbox_pipeline.watch.thresholds import Thresholds
+from support.status_page import fragment_of
 from support.watch_samples import HEALTHY, history_of
 
 HOSTILE = "Zoë\x1b]0;owned\x07\x9b2J\u202e\x7f\r\nforged"
@@ -66,7 +67,7 @@ def test_watch_user_interfaces_and_notifications_escape_control_characters() -> 
     screen = io.StringIO()
     Console(file=screen, width=200, color_system=None).print(view.screen(ANSWER, (), 200))
     assert_harmless(screen.getvalue())
-    assert_harmless(page.fragment(ANSWER, ()))
+    assert_harmless(fragment_of(ANSWER))
     assert_harmless(notify.text(notify.Notice(ANSWER.verdict, None, False), "shop"))
 
 

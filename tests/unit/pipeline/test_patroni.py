@@ -9,10 +9,11 @@ import pytest
 
 from outbox_pipeline.database_checks import patroni, server
 from outbox_pipeline.database_checks.server import LiveServer
+from outbox_pipeline.servers.postgres import providers
 from support.watch_samples import SLOT
 
 STANDBY = replace(SLOT, name="node2", kind="physical", plugin=None, catalog_xmin_age=3)
-LIVE = LiveServer(False, {"wal_level": {"value": "replica"}}, 1, server.PATRONI, 16, [SLOT, STANDBY])
+LIVE = LiveServer(False, {"wal_level": {"value": "replica"}}, 1, providers.PATRONI, 16, [SLOT, STANDBY])
 ENTRY = {"type": "logical", "database": SLOT.database, "plugin": SLOT.plugin}
 LISTED = {"slots": {SLOT.name: ENTRY}}
 

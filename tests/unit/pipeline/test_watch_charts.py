@@ -14,13 +14,14 @@ from rich.console import Console
 from outbox_connectors.findings import Severity
 from outbox_pipeline.cli import output, status
 from outbox_pipeline.watch.assessment import Assessment, Assessor
-from outbox_pipeline.watch.output import chart_svg, page, stages, view
+from outbox_pipeline.watch.output import chart_svg, stages, view
 from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
 from outbox_pipeline.watch.past import history, trend
 from outbox_pipeline.watch.past.trend import TrendPoint
 from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft
+from support.status_page import fragment_of
 from support.watch_samples import (
     CONNECT_GONE,
     HEALTHY,
@@ -55,7 +56,7 @@ def test_charts_show_retained_wal_event_rates_and_lag_over_hours() -> None:
     assert {one.name: one.peak for one in rates.series} == {"into the outbox": 50, "out to Kafka": 0}
     assert [one.name for one in lag.series] == ["billing"]
     assert charts_of(STOPPED, trend.MINUTES)[0].start == wal.now - 900
-    for text in (page.fragment(STOPPED, ()), on_terminal(STOPPED)):
+    for text in (fragment_of(STOPPED), on_terminal(STOPPED)):
         for words in (
             "The connector is paused or stopped",
             "outboxctl runbook connector_stopped",
@@ -76,7 +77,7 @@ def test_wal_chart_draws_the_forecast_from_the_current_value_to_the_limit() -> N
 
 def test_status_shows_one_time_left_value_if_both_ends_of_the_forecast_round_to_it() -> None:
     answer = with_forecast(7.1 * 86_400, 7.4 * 86_400)
-    for text in (page.fragment(answer, ()), on_terminal(answer)):
+    for text in (fragment_of(answer), on_terminal(answer)):
         assert "will be lost in about 7 days" in text
         assert "7 days to" not in text
 
@@ -92,7 +93,7 @@ def test_wal_chart_uses_the_disk_size_when_there_is_no_slot_limit() -> None:
 
 
 def test_status_page_has_no_wal_chart_for_a_relay() -> None:
-    assert "WAL kept" not in page.fragment(answer_after([relayed(HEALTHY)]), ())
+    assert "WAL kept" not in fragment_of(answer_after([relayed(HEALTHY)]))
 
 
 @pytest.mark.parametrize(
@@ -168,7 +169,7 @@ def test_status_page_lists_groups_under_their_topics_and_marks_only_the_failing_
         "請求"
     ]
     pairs = re.findall(
-        r'topic <b>(\d+)(?:(?!<li).)*"Read by">.*?group <b>(?:reader-)?(..)', page.fragment(answer, ())
+        r'topic <b>(\d+)(?:(?!<li).)*"Read by">.*?group <b>(?:reader-)?(..)', fragment_of(answer)
     )
     assert pairs == [("00", "請求"), *((f"0{number}",) * 2 for number in range(1, 6))]
 
@@ -176,7 +177,7 @@ def test_status_page_lists_groups_under_their_topics_and_marks_only_the_failing_
 def test_watch_summarizes_topics_that_do_not_fit_in_one_line_with_their_count() -> None:
     answer = answer_after([crowded()])
     assert not any("more" in stage.name for stage in stages.judged(answer))
-    for text in (page.fragment(answer, ()), on_terminal(answer), stages.lines(answer.facts)[-1]):
+    for text in (fragment_of(answer), on_terminal(answer), stages.lines(answer.facts)[-1]):
         assert "and 25 more topics" in text
 
 
@@ -190,7 +191,7 @@ def test_status_aligns_and_truncates_text_by_display_width_not_by_character_coun
 def test_status_page_history_lists_a_problem_again_when_its_severity_changes() -> None:
     state = watched(stopped_for(600))
     assert [change.verdict.severity for change in state.changes] == [Severity.WARNING, Severity.CRITICAL]
-    assert page.fragment(state.answer, state.changes).count("<p>The connector is paused or stopped</p>") == 2
+    assert fragment_of(state.answer, state.changes).count("<p>The connector is paused or stopped</p>") == 2
 
 
 def test_status_breaks_its_lines_between_words(

@@ -261,7 +261,7 @@ def test_stale_reconciliation_is_not_reported_when_the_connector_is_down() -> No
         (with_reconciliation(HEALTHY, compared_until=NOW - 4), 0, "all delivered"),
         (with_reconciliation(HEALTHY, compared_until=NOW - 4, in_flight=1), 4, "oldest undelivered 4 s"),
         (with_reconciliation(HEALTHY, compared_until=NOW - 40), 40, "oldest undelivered 40 s"),
-        (with_reconciliation(HEALTHY, unavailable="no SELECT"), None, "B"),
+        (with_reconciliation(HEALTHY, unavailable="no SELECT"), None, "B when last analyzed"),
         (MISSING, 0, "300 missing"),
     ],
 )

@@ -13,9 +13,10 @@ import pytest
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_pipeline.cli import output, status
 from outbox_pipeline.watch.assessment import VerdictChange
-from outbox_pipeline.watch.output import document, layout, page, stages, view
+from outbox_pipeline.watch.output import document, layout, stages, view
 from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, Sample
+from support.status_page import fragment_of
 from support.verdict_layout import COLUMNS, check_layout, labels_of
 from support.verdict_samples import DEAD_STANDBY, SAMPLES, UNLIMITED, lasting
 from support.watch_samples import (
@@ -72,7 +73,7 @@ def test_all_watch_output_formats_include_every_detail_of_a_problem(key: str) ->
     finding = answer.verdict.finding
     log = "\n".join(view.log_lines(VerdictChange(NOW, answer.verdict)))
     cause = document.status(answer.facts, answer.verdict)["cause"]
-    for shown in (log, unescape(page.fragment(answer, ())), cause):
+    for shown in (log, unescape(fragment_of(answer)), cause):
         assert finding.summary in shown
         assert all(text in shown for _, text in finding.labelled())
 
@@ -218,7 +219,7 @@ def test_status_does_not_forecast_hours_or_days_from_two_seconds_of_wal_growth(
 ) -> None:
     answer = answer_after([start, later(start, 2, wal=written)])
     assert dict(answer.verdict.details)["growth"].endswith("/s (measured over only 2 s)")
-    shown = [answer.verdict.finding.one_line, *stages.lines(answer.facts), page.fragment(answer, ())]
+    shown = [answer.verdict.finding.one_line, *stages.lines(answer.facts), fragment_of(answer)]
     assert not re.search(r"\bdays?\b|an hour|in sight", " ".join(shown))
 
 

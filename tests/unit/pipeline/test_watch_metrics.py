@@ -27,6 +27,7 @@ from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft, UnreachableSource
+from support.promtool import STEP_SECONDS, AlertCase, assert_alerts
 from support.relay_samples import monitored_relay
 from support.watch_samples import (
     HEALTHY,
@@ -211,3 +212,26 @@ def test_the_earliest_of_several_slot_invalidation_forecasts_is_shown() -> None:
     assert series(replace(answer, facts=both)) == series(replace(answer, facts=alone))
     assert "if reading stops: " in "".join(stages.lines(both))
     assert stages.lines(both) == stages.lines(alone)
+
+
+@pytest.mark.needs("promtool")
+@pytest.mark.slow
+def test_the_top_row_of_the_dashboard_shows_only_the_present(tmp_path: Path) -> None:
+    panels = {panel["title"]: panel for panel in json.loads(alerting.dashboard())["panels"]}
+    assert all(
+        one["instant"] for panel in panels.values() if panel["type"] == "stat" for one in panel["targets"]
+    )
+    assert panels["Sources up"]["fieldConfig"]["defaults"]["mappings"][0]["options"]["0"]["color"] == "red"
+
+    def scrape(step: int, verdict: str) -> dict[str, str]:
+        sampled = {'outbox_last_sample_timestamp_seconds{pipeline="shop"}': str(step * STEP_SECONDS)}
+        return sampled | {f'outbox_verdict{{pipeline="shop",alertname="{verdict}"}}': "1"}
+
+    query = panels["Verdict"]["targets"][0]["expr"].replace("$pipeline", "shop")
+    changed = [scrape(0, "slot_lost"), scrape(1, "healthy")]
+    cases = [
+        AlertCase("changed", changed, query, ["healthy"]),
+        AlertCase("dead", [*changed, {}], query, []),
+        AlertCase("stuck", changed + changed[1:] * 13, query, []),
+    ]
+    assert_alerts(tmp_path, "groups: []", cases)

@@ -22,7 +22,7 @@ from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.assessment import Assessment, Assessor, Remarks, remarks, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
-from outbox_pipeline.watch.output import document, page, stages, view
+from outbox_pipeline.watch.output import document, stages, view
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.points import Point, point_of
@@ -30,6 +30,7 @@ from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import UnreachableSource
+from support.status_page import page_of
 from support.watch_samples import (
     CONNECT_GONE,
     HEALTHY,
@@ -190,7 +191,7 @@ class _Checker(HTMLParser):
 @pytest.mark.parametrize("answer", ANSWERS)
 def test_status_page_loads_no_external_resources(answer: Assessment) -> None:
     checker = _Checker()
-    text = page.page(answer, ())
+    text = page_of(answer)
     checker.feed(text)
     assert all(not link.startswith(("http", "/")) for link in checker.fetched)
     assert "svg" in checker.tags
@@ -200,7 +201,7 @@ def test_status_page_loads_no_external_resources(answer: Assessment) -> None:
 def test_status_page_escapes_html_in_names() -> None:
     evil = "<script>alert(1)</script>\" ' &"
     names = replace(NAMES, pipeline=evil, table=f"public.{evil}", connector=evil)
-    text = page.page(answer_of(replace(HEALTHY, names=names)), ())
+    text = page_of(answer_of(replace(HEALTHY, names=names)))
     assert "<script>alert" not in text
     assert text.count("<script>") == 1
 
@@ -250,6 +251,20 @@ def test_healthz_returns_503_when_the_watch_is_stuck() -> None:
     assert site.reply("/healthz").status == 200
     now[0] = 11.0
     assert site.reply("/healthz").status == 503
+
+
+@pytest.mark.parametrize(("seconds", "status"), [(25, 200), (300, 503)], ids=["slow", "suspended"])
+def test_a_sample_is_as_old_as_its_beginning(seconds: int, status: int) -> None:
+    now = [0.0]
+
+    def sample():
+        now[0] += seconds
+        return HEALTHY
+
+    state = watching(sample, clock=lambda: now[0])
+    state.step()
+    reply = StatusPages(state, lambda: state.counts, 10.0).reply("/status.json")
+    assert (reply.status, json.loads(reply.body)["age_seconds"]) == (status, seconds)
 
 
 def test_a_port_already_in_use_gives_a_cannot_listen_error() -> None:

@@ -24,8 +24,9 @@ from outbox_pipeline.servers.plan import on_one_line
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.assessment import Assessment, VerdictChange, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
-from outbox_pipeline.watch.output import layout, notify, page, view
+from outbox_pipeline.watch.output import layout, notify, view
 from outbox_pipeline.watch.thresholds import Thresholds
+from support.status_page import fragment_of
 from support.watch_samples import HEALTHY, history_of
 
 FACTS = facts_of(history_of([HEALTHY]), HEALTHY, Thresholds())
@@ -77,7 +78,7 @@ OUTPUTS: dict[str, Callable[[str], None]] = {
     "choice": lambda command: show(output.failure(Refused("no", choices=[f"run `{command}`"])).notes),
     "warning": lambda command: output.print_warning(f"it has failed; {NextStep('repair it', (command,))}"),
     "note": lambda command: show(layout.labelled_lines([("note", f"to repair it, run {command}")], 80)),
-    "page": lambda command: print(html.unescape(page.fragment(answer(command), ()))),
+    "page": lambda command: print(html.unescape(fragment_of(answer(command)))),
     "watch": in_watch_log,
     "consumer": in_consumer_log,
     "traceback": in_traceback,

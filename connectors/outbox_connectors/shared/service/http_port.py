@@ -45,6 +45,7 @@ class Reply:
     kind: str
     body: bytes
     allows: tuple[str, ...] = ()
+    location: str = ""  # of a redirect
 
 
 def listen_address(text: str, option: str = "--listen") -> tuple[str, int]:
@@ -144,6 +145,8 @@ class _Request(BaseHTTPRequestHandler):
         self.send_header("Content-Security-Policy", "; ".join((*_POLICY, *reply.allows)))
         self.send_header("X-Content-Type-Options", "nosniff")
         self.send_header("X-Frame-Options", "DENY")
+        if reply.location:
+            self.send_header("Location", reply.location)
         self.end_headers()
         if self.command == "GET":
             self.wfile.write(reply.body)

@@ -1,6 +1,6 @@
-"""Keep running when the reader of stdout or stderr closes its pipe, as `head` does.
+"""Keep running when the reader of stdout or stderr closes its pipe, as `head` does, or stops reading.
 
-Further output to that pipe is discarded, so the command finishes its changes and returns its normal exit
+Further output to a closed pipe is discarded, so the command finishes its changes and returns its normal exit
 code.
 
 The usual alternative, letting SIGPIPE end the process, is not safe here. A write to a disconnected socket,
@@ -13,18 +13,30 @@ import io
 import os
 import signal
 import sys
-from typing import TYPE_CHECKING, TextIO
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, ClassVar, Final, TextIO
 
+from outbox_connectors.shared.service.output_queue import OutputQueue
 from outbox_connectors.shared.service.signals import HAS_POSIX_SIGNALS
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
+CLOSING_SECONDS: Final = 2.0
+
 
 class _Outlet(io.FileIO):
+    queue: ClassVar[OutputQueue | None] = None  # shared, so that stdout and stderr keep their order
     reader_gone = False
 
     def write(self, data: ReadableBuffer, /) -> int:
+        if (queue := self.queue) is None:
+            return self._write_now(data)
+        queue.put(self._write_now, bytes(data))
+        return memoryview(data).nbytes
+
+    def _write_now(self, data: ReadableBuffer) -> int:
         if not self.reader_gone:
             try:
                 return super().write(data)
@@ -47,6 +59,17 @@ def outlive_readers() -> None:
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     sys.stdout = _reopen(sys.stdout, 1)
     sys.stderr = _reopen(sys.stderr, 2)
+
+
+@contextmanager
+def never_blocking(on_dropped: Callable[[int], object]) -> Iterator[None]:
+    """Queue what is written to stdout and stderr in the block; see `OutputQueue`. Needs `outlive_readers`."""
+    queue = _Outlet.queue = OutputQueue(on_dropped)
+    try:
+        yield
+    finally:
+        queue.close(CLOSING_SECONDS)
+        _Outlet.queue = None
 
 
 def reader_gone() -> bool:

@@ -14,7 +14,7 @@ from outbox_connectors.checks.finding_kinds import EMITS_MESSAGE
 from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.connector.heartbeat_query import TableWrite, writes_of
 from outbox_connectors.findings import Finding
-from outbox_pipeline.servers.postgres import catalog, read_rows
+from outbox_pipeline.servers.postgres import catalog, providers, read_rows
 from outbox_pipeline.servers.postgres.positions import publication_of
 
 OF_POSTGIS: Final = ".spatial_ref_sys"  # Debezium never captures it (PostgresConnectorConfig)
@@ -290,7 +290,8 @@ def read_publishing_rights(
     conn: psycopg.Connection[Any], role: str, publication: str | None
 ) -> PublishingRights | None:
     """Read a role's privileges on a publication, which need not exist. Return None for an unknown role."""
-    rows = read_rows(conn, PublishingRights, "read_publishing_rights", role=role, publication=publication)
+    names = {"role": role, "publication": publication, "admin_role": providers.read(conn).admin_role}
+    rows = read_rows(conn, PublishingRights, "read_publishing_rights", **names)
     return rows[0] if rows else None
 
 

@@ -17,7 +17,7 @@ from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_pipeline import sql
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import quoted
-from outbox_pipeline.servers.postgres import Row, read_rows, server_major
+from outbox_pipeline.servers.postgres import Row, providers, read_rows, server_major
 
 DEBEZIUM = "Debezium"  # application_name of its sessions: "Debezium Streaming" and the like
 PINNED_SECONDS = 300.0  # a transaction that keeps WAL for longer is reported
@@ -301,6 +301,8 @@ class Rights:
     rds_replication: bool | None = None  # whether the role is a member; None outside Amazon RDS
     server_major: int = 0
     monitors: bool = False  # it is a member of pg_read_all_stats, as pg_monitor is, or of pg_read_all_data
+    provider: providers.Provider = providers.OWN_SERVER  # not read for a superuser, whom nothing restricts
+    uses_tls: bool = False
 
     @property
     def only_monitors(self) -> bool:
@@ -335,14 +337,17 @@ class Rights:
         """Whether the role is allowed to create a role with REPLICATION.
 
         Since PostgreSQL 16, a role with CREATEROLE can grant the attributes that it has itself. Earlier
-        versions require a superuser.
+        versions require a superuser. Managed services allow it to their administrators in every version.
         """
-        if self.on_rds:
+        if self.on_rds or not self.provider.has_superuser:
             return self.createrole
         return self.superuser or (self.server_major >= 16 and self.createrole and self.replication)
 
 
 def read_rights(conn: Connection, schema: str) -> Rights:
-    """Read the rights of the current role. One query, no lock."""
+    """Read the rights of the current role. Takes no lock."""
     (rights,) = read_rows(conn, Rights, "read_rights", schema=schema)
-    return replace(rights, server_major=server_major(conn))
+    provider = providers.OWN_SERVER if rights.superuser else providers.read(conn)
+    return replace(
+        rights, server_major=server_major(conn), provider=provider, uses_tls=conn.pgconn.ssl_in_use
+    )

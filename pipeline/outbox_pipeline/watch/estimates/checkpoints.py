@@ -85,7 +85,9 @@ def _ends(
     """
     settings = server.settings
     # Times and WAL positions are relative to the present, so negative ones are in the past.
-    times, positions = zip(*_since_checkpoint(server, points), strict=True)
+    if not (since_checkpoint := _since_checkpoint(server, points)):
+        return
+    times, positions = zip(*since_checkpoint, strict=True)
     start, position = times[0], positions[0]
 
     for _ in range(MAX_FOLLOWED):
@@ -105,8 +107,12 @@ def _since_checkpoint(server: ServerSample, points: Sequence[Point]) -> list[tup
     """Return how the WAL position has grown since the last completed checkpoint began.
 
     The result is a list of (seconds, bytes) pairs, relative to the present. For example, (-60, -1000) means
-    that a minute ago the WAL position was 1,000 bytes lower than it is now.
+    that a minute ago the WAL position was 1,000 bytes lower than it is now. It is empty if the checkpoint is
+    unknown, and forecasts then allow no time for one.
     """
+    if server.checkpoint_at is None or server.redo_position is None or server.wal_position is None:
+        return []
+
     start, redo = server.checkpoint_at - server.clock, server.redo_position - server.wal_position
     seen = ((p.at - points[-1].at, p.wal - server.wal_position) for p in points if p.wal is not None)
     return [(start, redo), *((at, wal) for at, wal in seen if start < at < 0 and redo <= wal <= 0), (0, 0)]
@@ -117,6 +123,9 @@ def observed_duration(points: Sequence[Point], server: ServerSample) -> float | 
 
     Returns None unless that checkpoint ended between two of the samples in `points`.
     """
+    if server.checkpoint_at is None or server.redo_position is None:
+        return None
+
     target = server.settings.checkpoint_completion_target
     longest = server.settings.checkpoint_timeout * target
 

@@ -398,7 +398,7 @@ def retained_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int | 
     """
     if postgres is None or slot is None or slot.restart_lsn is None or slot.lost:
         return None
-    if slot.wal_status is None or postgres.is_copy(slot):
+    if slot.wal_status is None or postgres.is_copy(slot) or postgres.server.wal_position is None:
         return None
     return max(0, postgres.server.wal_position - slot.restart_lsn)
 
@@ -410,7 +410,7 @@ def unconfirmed_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int
     """
     if postgres is None or slot is None or slot.confirmed_lsn is None or slot.lost:
         return None
-    if postgres.is_copy(slot):
+    if postgres.is_copy(slot) or postgres.server.wal_position is None:
         return None
     return max(0, postgres.server.wal_position - slot.confirmed_lsn)
 

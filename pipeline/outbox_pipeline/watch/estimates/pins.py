@@ -207,7 +207,7 @@ def other_slot(
     unread = next((slot for slot in others if not slot.active and not postgres.is_copy(slot)), None)
     if unread is None or postgres.server.settings.slot_cap_bytes is not None:
         return None
-    retained = postgres.server.wal_position - (unread.restart_lsn or 0)
+    retained = (postgres.server.wal_position or 0) - (unread.restart_lsn or 0)
     return unread if retained >= thresholds.other_slot_bytes else None
 
 
@@ -225,7 +225,7 @@ def _is_stalled_far_behind(
     our_start = postgres.server.wal_position  # if our slot retains nothing
     if ours is not None and ours.restart_lsn is not None and not ours.lost:
         our_start = ours.restart_lsn
-    if our_start - oldest.restart_lsn < thresholds.quiet_bytes:
+    if our_start is None or our_start - oldest.restart_lsn < thresholds.quiet_bytes:
         return False
 
     if not oldest.active:

@@ -1,12 +1,13 @@
 # Alert rules for pipeline $pipeline, on the metrics of `outboxctl watch --serve`, `outboxctl relay --listen`
 # and `outboxctl consume --listen`. Scrape them at least once a minute. A relay does not need a watch.
+# Short ranges are five seconds longer than whole minutes, because Prometheus 3 leaves out a range's start.
 groups:
   - name: outbox-$pipeline
     rules:
       # The findings decide the severity. The maximum bridges a finding that comes and goes, and the last
       # value bridges a restart of the process that reports it.
       - record: pipeline_key:outbox_finding:max
-        expr: max by (pipeline, key) (max_over_time(outbox_finding{pipeline="$pipeline"}[1m]))
+        expr: max by (pipeline, key) (max_over_time(outbox_finding{pipeline="$pipeline"}[65s]))
 
       - alert: OutboxCritical
         expr: last_over_time(pipeline_key:outbox_finding:max{pipeline="$pipeline", key=~".+"}[1h]) == 2
@@ -29,8 +30,8 @@ groups:
       # from the servers, so neither a restart nor a change of the verdict resets these alerts.
       - alert: OutboxDeliveryStopped
         expr: >-
-          min by (pipeline, shard) (min_over_time(outbox_slot_waiting_position{pipeline="$pipeline"}[3m]))
-          == max by (pipeline, shard) (max_over_time(outbox_slot_waiting_position{pipeline="$pipeline"}[3m])) > 0
+          min by (pipeline, shard) (min_over_time(outbox_slot_waiting_position{pipeline="$pipeline"}[185s]))
+          == max by (pipeline, shard) (max_over_time(outbox_slot_waiting_position{pipeline="$pipeline"}[185s])) > 0
         for: 4m
         labels: {severity: critical}
         annotations:
@@ -39,8 +40,8 @@ groups:
 
       - alert: OutboxGroupStopped
         expr: >-
-          min by (pipeline, group) (min_over_time(outbox_group_waiting_position{pipeline="$pipeline"}[3m]))
-          == max by (pipeline, group) (max_over_time(outbox_group_waiting_position{pipeline="$pipeline"}[3m])) > 0
+          min by (pipeline, group) (min_over_time(outbox_group_waiting_position{pipeline="$pipeline"}[185s]))
+          == max by (pipeline, group) (max_over_time(outbox_group_waiting_position{pipeline="$pipeline"}[185s])) > 0
         for: 4m
         labels: {severity: critical}
         annotations:
@@ -56,10 +57,10 @@ groups:
       # This also fires if no process reports the position, because rows could then be waiting unnoticed.
       - alert: OutboxRelayStopped
         expr: >-
-          min by (pipeline) (min_over_time(outbox_relay_waiting_position{pipeline="$pipeline"}[3m]))
-          == max by (pipeline) (max_over_time(outbox_relay_waiting_position{pipeline="$pipeline"}[3m])) > 0
+          min by (pipeline) (min_over_time(outbox_relay_waiting_position{pipeline="$pipeline"}[185s]))
+          == max by (pipeline) (max_over_time(outbox_relay_waiting_position{pipeline="$pipeline"}[185s])) > 0
           or pipeline:outbox_relay:expected{pipeline="$pipeline"} == 1
-          unless on (pipeline) last_over_time(outbox_relay_waiting_position{pipeline="$pipeline"}[3m])
+          unless on (pipeline) last_over_time(outbox_relay_waiting_position{pipeline="$pipeline"}[185s])
         for: 4m
         labels: {severity: critical}
         annotations:

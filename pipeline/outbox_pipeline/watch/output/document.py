@@ -206,7 +206,7 @@ def _server(facts: Facts) -> dict[str, Any] | None:
         "in_recovery": server.in_recovery,
         "timeline": server.timeline,
         "system_identifier": server.system_identifier,
-        "wal_position": lsn.text(server.wal_position),
+        "wal_position": None if server.wal_position is None else lsn.text(server.wal_position),
         "wal_bytes_per_second": facts.wal_rate,
         "wal_directory_bytes": server.wal_dir_bytes,
         "max_slot_wal_keep_size_bytes": server.settings.slot_cap_bytes,

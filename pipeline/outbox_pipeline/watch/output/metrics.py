@@ -201,10 +201,10 @@ def _slot(facts: Facts) -> Iterator[Metric]:
         ("outbox_slot_cap_bytes", "max_slot_wal_keep_size; -1 if unlimited.", -1.0 if cap is None else cap),
         ("outbox_wal_directory_bytes", "Size of pg_wal.", postgres.server.wal_dir_bytes),
     )
-    written = postgres.server.wal_position
-    yield CounterMetricFamily(
-        "outbox_wal_written_bytes", "WAL written since the server was created.", written
-    )
+    if (written := postgres.server.wal_position) is not None:
+        yield CounterMetricFamily(
+            "outbox_wal_written_bytes", "WAL written since the server was created.", written
+        )
 
 
 def _outbox(facts: Facts) -> Iterator[Metric]:

@@ -19,7 +19,7 @@ HEADER = ("PIPELINE", "SEVERITY", "VERDICT", "WAL KEPT", "TIME LEFT", "CAUSE")
 
 def row(answer: Assessment) -> tuple[str, ...]:
     """Return a pipeline's table row, with one value for each column in HEADER."""
-    verdict, retained, left = answer.verdict, answer.facts.retained, _seconds_left(answer)
+    verdict, retained, left = answer.verdict, answer.facts.retained, seconds_left(answer)
     return (
         answer.facts.names.pipeline,
         verdict.severity.value,
@@ -30,7 +30,7 @@ def row(answer: Assessment) -> tuple[str, ...]:
     )
 
 
-def _seconds_left(answer: Assessment) -> float:
+def seconds_left(answer: Assessment) -> float:
     """Return the worst-case seconds until the slot is lost or the disk is full.
 
     The result is infinity if there is no usable forecast, for example because WAL is not piling up.
@@ -43,14 +43,12 @@ def _seconds_left(answer: Assessment) -> float:
 
 def worst_first(answers: Iterable[Assessment]) -> list[Assessment]:
     """Sort pipelines by descending severity, then by the time until events may be lost, then by name."""
-    return sorted(
-        answers,
-        key=lambda answer: (
-            -rank(answer.verdict.severity),
-            _seconds_left(answer),
-            answer.facts.names.pipeline,
-        ),
-    )
+    return sorted(answers, key=urgency)
+
+
+def urgency(answer: Assessment) -> tuple[float, float, str]:
+    """Return the sort key of `worst_first`."""
+    return -rank(answer.verdict.severity), seconds_left(answer), answer.facts.names.pipeline
 
 
 def summary(answers: Sequence[Assessment], unknown: int) -> str:
@@ -58,10 +56,14 @@ def summary(answers: Sequence[Assessment], unknown: int) -> str:
 
     `unknown` is the number of further pipelines that have no status.
     """
-    counted = Counter(answer.verdict.severity.value for answer in worst_first(answers))
-    counted["unknown"] = unknown
-    parts = ", ".join(f"{number} {word}" for word, number in counted.items() if number)
-    return f"{count(counted.total(), 'pipeline')}: {parts}".removesuffix(": ")
+    by_severity = Counter(answer.verdict.severity.value for answer in worst_first(answers))
+    return counted(by_severity + Counter(unknown=unknown))
+
+
+def counted(by_state: Counter[str]) -> str:
+    """Say how many pipelines are in each state."""
+    parts = ", ".join(f"{number} {word}" for word, number in by_state.items())
+    return f"{count(by_state.total(), 'pipeline')}: {parts}".removesuffix(": ")
 
 
 def statuses(answers: Iterable[Assessment], errors: Mapping[str, OutboxError]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import html
 from base64 import b64encode
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import sha256
 from importlib import resources
@@ -19,6 +20,7 @@ from outbox_connectors.shared.text.formatting import duration
 from outbox_pipeline.watch.assessment import Assessment, VerdictChange, remarks
 from outbox_pipeline.watch.output import chart_svg, runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, charts_of
+from outbox_pipeline.watch.output.snapshot import Snapshot
 from outbox_pipeline.watch.output.stages import Stage
 from outbox_pipeline.watch.past.trend import HOURS, MINUTES
 from outbox_pipeline.watch.rules import declared
@@ -54,10 +56,19 @@ ALLOWS = (
 )
 
 
-def page(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent: bool = False) -> str:
+@dataclass(frozen=True, slots=True)
+class PageOptions:
+    """What a page shows besides the pipeline's state."""
+
+    recent: bool = False  # charts of minutes instead of hours
+    folder: str = ""  # in which the suggested commands work
+    has_overview: bool = False
+
+
+def page(shown: Snapshot, options: PageOptions) -> str:
     """Render the status page as a complete HTML document."""
-    body = fragment(answer, changes, recent=recent)
-    return html_document(_title(answer), body, source="recent-fragment" if recent else "fragment")
+    source = "recent-fragment" if options.recent else "fragment"
+    return html_document(_title(shown), fragment(shown, options), source=source)
 
 
 def html_document(title: str, body: str, *, source: str = "fragment") -> str:
@@ -67,27 +78,48 @@ def html_document(title: str, body: str, *, source: str = "fragment") -> str:
         '<meta name="viewport" content="width=device-width,initial-scale=1">'
         f"<title>{html_text(title)}</title><style>{_STYLE}</style>"
         f'<noscript><meta http-equiv="refresh" content="{REFRESH_SECONDS}"></noscript>'
-        '<link rel="icon" href="data:,"></head><body><p id="outdated" role="alert"></p>'
+        '<link rel="icon" href="data:,"></head><body>'
+        '<p id="notice"><span id="reason" role="alert"></span> <span id="age"></span></p>'
         f'<main data-source="{source}" data-seconds="{REFRESH_SECONDS}">{body}</main>'
         f'<p id="announcement" role="status"></p><script>{_SCRIPT}</script></body></html>'
     )
 
 
-def fragment(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent: bool = False) -> str:
+def fragment(shown: Snapshot, options: PageOptions) -> str:
     """Render the HTML fragment that the status page refreshes periodically."""
+    answer, name = shown.answer, html_text(shown.pipeline)
+    back = '<a href="../../">All pipelines</a> ' if options.has_overview else ""
+    heading = f"<p>{back}Outbox pipeline <b>{name}</b></p>"
+    sampled_at = answer.facts.sample.at if answer else None
+    top = header(_title(shown), heading, shown.pipeline, shown.age_seconds, sampled_at)
     if answer is None:
-        return '<section class="card verdict unknown"><h1>The watch is waiting for a sample</h1></section>'
-    charts = "".join(map(_chart, charts_of(answer, MINUTES if recent else HOURS)))
+        return top + _unknown(shown.why_unknown)
+
+    charts = "".join(map(_chart, charts_of(answer, MINUTES if options.recent else HOURS)))
+    content = (
+        f"{_verdict(answer, options.folder)}{_remarks(answer.verdict)}"
+        f'<div class="columns"><section><div class="heading"><h2>History</h2>{_periods(options.recent)}'
+        f'</div><div class="charts">{charts}</div></section>{_stages(answer)}{_changes(shown.changes)}</div>'
+    )
+    if shown.is_outdated:
+        notice = _unknown(shown.why_unknown, "The present state is unknown. This was the last one:")
+        return f'{top}{notice}<div class="outdated">{content}</div>'
+    return top + content
+
+
+def header(title: str, heading: str, subject: str, age_seconds: float, at: float | None) -> str:
+    """Render a fragment's header. `heading` is HTML, and the script needs the other values."""
+    sampled = "" if at is None else _time(at, "%Y-%m-%d %H:%M:%S UTC")
     return (
-        f"{_header(answer)}{_verdict(answer)}{_remarks(answer.verdict)}"
-        f'<div class="columns"><section><div class="heading"><h2>History</h2>{_periods(recent)}'
-        f'</div><div class="charts">{charts}</div></section>{_stages(answer)}{_changes(changes)}</div>'
+        f'<header data-title="{html_text(title)}" data-subject="{html_text(subject)}" '
+        f'data-age="{age_seconds:.0f}">'
+        f'{heading}<nav>{sampled}<a href="status.json">JSON</a><a href="metrics">Metrics</a></nav></header>'
     )
 
 
-def badge(severity: Severity) -> str:
+def badge(severity: Severity | None, label: str = "") -> str:
     """Render a severity as an HTML badge with an icon and a label."""
-    return f'<span class="badge {severity.value}">{_icon(severity)}{severity.value}</span>'
+    return f'<span class="badge {_tone(severity)}">{_icon(severity)}{label or _tone(severity)}</span>'
 
 
 def html_text(text: str) -> str:
@@ -95,30 +127,25 @@ def html_text(text: str) -> str:
     return html.escape(escaped(text))
 
 
-def _title(answer: Assessment | None) -> str:
-    if answer is None:
-        return "outboxctl watch"
-    verdict = answer.verdict
-    return f"{answer.facts.names.pipeline} ({verdict.severity.value}): {declared()[verdict.key].headline}"
+def _title(shown: Snapshot) -> str:
+    if shown.current is None:
+        return f"{shown.pipeline} ({'outdated' if shown.is_outdated else 'unknown'}): {shown.why_unknown}"
+    verdict = shown.current.verdict
+    return f"{shown.pipeline} ({verdict.severity.value}): {declared()[verdict.key].headline}"
 
 
-def _header(answer: Assessment) -> str:
-    return (
-        f'<header data-title="{html_text(_title(answer))}">'
-        f"<p>Outbox pipeline <b>{html_text(answer.facts.names.pipeline)}</b></p>"
-        f"<nav>{_time(answer.facts.sample.at, '%Y-%m-%d %H:%M:%S UTC')}"
-        '<a href="status.json">JSON</a><a href="metrics">Metrics</a></nav></header>'
-    )
+def _unknown(headline: str, text: str = "") -> str:
+    return f'<section class="card verdict unknown"><h1>{headline}</h1>{text and f"<p>{text}</p>"}</section>'
 
 
-def _verdict(answer: Assessment) -> str:
+def _verdict(answer: Assessment, folder: str) -> str:
     verdict = answer.verdict
     return (
         f'<section class="card verdict {verdict.severity.value}">'
         f'<div class="heading"><h1>{declared()[verdict.key].headline}</h1>'
         f'<p class="labels"><code>{verdict.key}</code>{badge(verdict.severity)}</p></div>'
         f'<p class="cause">{html_text(verdict.finding.summary)}</p>'
-        f"{_details(verdict)}{_next_steps(verdict)}</section>"
+        f"{_details(verdict)}{_next_steps(verdict, folder)}</section>"
     )
 
 
@@ -133,11 +160,12 @@ def _details(verdict: Verdict) -> str:
     return f'<dl class="details">{rows}</dl>' if rows else ""
 
 
-def _next_steps(verdict: Verdict) -> str:
+def _next_steps(verdict: Verdict, folder: str) -> str:
     command = "" if verdict.severity is Severity.OK else runbook.command(verdict.key)
     advice = verdict.next_step.advice
     rows = f"<p><b>Next step</b><span>{html_text(advice)}</span></p>" if advice else ""
-    steps = (("Run", verdict.next_step.command_line), ("Runbook", command))
+    run = verdict.next_step.command_line
+    steps = (("Run", run), ("In folder", run and folder), ("Runbook", command))
     rows += "".join(f"<p><b>{title}</b><code>{html_text(step)}</code></p>" for title, step in steps if step)
     return f'<div class="card steps">{rows}</div>' if rows else ""
 

@@ -10,18 +10,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 
-from outbox_connectors.errors import Failed, OutboxError
-from outbox_connectors.findings import Severity
+from outbox_connectors.errors import Failed, OutboxError, error_documents
 from outbox_connectors.shared.service.http_port import JSON, PLAIN, HttpPort, Reply
 from outbox_connectors.shared.text.escaping import json_text
-from outbox_pipeline.watch.assessment import Assessment, AssessmentLog, WatchCounts
-from outbox_pipeline.watch.output import document, metrics, overview, page
-from outbox_pipeline.watch.output.page import badge, html_document, html_text
-from outbox_pipeline.watch.rules import declared
+from outbox_pipeline.watch.assessment import AssessmentLog, WatchCounts
+from outbox_pipeline.watch.output import metrics, overview_page, page
+from outbox_pipeline.watch.output.snapshot import Snapshot
+from outbox_pipeline.watch.sources.pending import SLOWEST_SECONDS
 
 HTML = "text/html; charset=utf-8"
 METRICS = "text/plain; version=0.0.4; charset=utf-8"
-_OF_ONE = re.compile(r"/pipelines/([^/]+)(/.*)")
+_OF_ONE = re.compile(r"/pipelines/([^/]+)(/.*)?")
 _PATHS = b"try / /metrics /healthz /readyz /status.json /pipelines/NAME/\n"
 
 
@@ -29,33 +28,41 @@ _PATHS = b"try / /metrics /healthz /readyz /status.json /pipelines/NAME/\n"
 class StatusPages:
     """The HTTP request handler for one pipeline's status endpoints.
 
-    /healthz fails if the latest assessment is older than `stale_seconds`, which indicates a stuck watch.
+    An assessment that is older than `stale_seconds` indicates a stuck watch, and is served as outdated.
+    `folder` is the working directory, on which the suggested commands rely.
     """
 
     state: AssessmentLog
     counts: Callable[[], WatchCounts]
     stale_seconds: float
+    folder: str = ""
 
-    def reply(self, path: str) -> Reply:
-        answer = self.state.answer
+    def snapshot(self) -> Snapshot:
+        answer, age = self.state.answer, self.state.age()
+        if answer is None:
+            return Snapshot(self.counts().pipeline, None)
+
+        # A sample may take a while, but a much longer one means that the process was suspended during it.
+        is_outdated = age > self.stale_seconds + min(self.state.counts.sample_seconds, SLOWEST_SECONDS)
+        return Snapshot(answer.facts.names.pipeline, answer, self.state.changes, age, is_outdated)
+
+    def reply(self, path: str, *, has_overview: bool = False) -> Reply:
+        shown = self.snapshot()
+        options = page.PageOptions(path.startswith("/recent"), self.folder, has_overview)
         match path:
             case "/metrics":
-                return Reply(HTTPStatus.OK, METRICS, metrics.exposition(answer, self.counts()))
+                return Reply(HTTPStatus.OK, METRICS, metrics.exposition(shown.answer, self.counts()))
             case "/healthz":
-                return _health_reply(answer is None or self.state.age() <= self.stale_seconds, "sampling")
+                return _health_reply(not shown.is_outdated, "sampling")
             case "/readyz":
-                return _health_reply(answer is not None and not answer.nothing_seen, "ready")
-            case "/status.json" if answer is not None:
-                found = document.status(answer.facts, answer.verdict)
-                return Reply(HTTPStatus.OK, JSON, _json(found))
+                return _health_reply(shown.answer is not None and not shown.answer.nothing_seen, "ready")
             case "/status.json":
-                return Reply(HTTPStatus.SERVICE_UNAVAILABLE, JSON, _json({"verdict": None}))
+                status = HTTPStatus.OK if shown.current else HTTPStatus.SERVICE_UNAVAILABLE
+                return Reply(status, JSON, _json(shown.document()))
             case "/" | "/recent":
-                text = page.page(answer, self.state.changes, recent=path == "/recent")
-                return Reply(HTTPStatus.OK, HTML, text.encode(), page.ALLOWS)
+                return Reply(HTTPStatus.OK, HTML, page.page(shown, options).encode(), page.ALLOWS)
             case "/fragment" | "/recent-fragment":
-                text = page.fragment(answer, self.state.changes, recent=path == "/recent-fragment")
-                return Reply(HTTPStatus.OK, HTML, text.encode())
+                return Reply(HTTPStatus.OK, HTML, page.fragment(shown, options).encode())
         return Reply(HTTPStatus.NOT_FOUND, PLAIN, b"try / /metrics /healthz /readyz /status.json\n")
 
 
@@ -87,10 +94,14 @@ class StatusServer(HttpPort):
 
 @dataclass(frozen=True, slots=True)
 class CombinedPages:
-    """The HTTP request handler for a watch that monitors several pipelines."""
+    """The HTTP request handler for a watch that monitors several pipelines.
+
+    `starting` names the pipelines that have neither a site nor an error yet.
+    """
 
     sites: Mapping[str, StatusPages]
     errors: Mapping[str, OutboxError]
+    starting: Sequence[str] = ()
 
     def reply(self, path: str) -> Reply:
         """Build the response for a path.
@@ -98,7 +109,10 @@ class CombinedPages:
         /healthz and /readyz succeed if they succeed for at least one pipeline.
         """
         if (found := _OF_ONE.fullmatch(path)) and found[1] in self.sites:
-            return self.sites[found[1]].reply(found[2])
+            if found[2] is None:  # the page's links are relative
+                return Reply(HTTPStatus.FOUND, PLAIN, b"", location=f"{found[1]}/")
+            return self.sites[found[1]].reply(found[2], has_overview=True)
+
         match path:
             case "/metrics":
                 watches = [(site.state.answer, site.counts()) for site in self.sites.values()]
@@ -108,39 +122,22 @@ class CombinedPages:
             case "/readyz":
                 return _health_reply(any(self._passed(path)), "ready")
             case "/status.json":
-                content = overview.statuses(self._answers(), self.errors)
+                content = {"pipelines": list(self._documents()), "errors": error_documents(self.errors)}
                 return Reply(HTTPStatus.OK, JSON, _json(content))
             case "/" | "/fragment":
-                text = _index(self._answers(), self.errors, whole=path == "/")
-                return Reply(HTTPStatus.OK, HTML, text.encode(), page.ALLOWS)
+                render = overview_page.page if path == "/" else overview_page.fragment
+                return Reply(
+                    HTTPStatus.OK, HTML, render(self._snapshots(), self.errors).encode(), page.ALLOWS
+                )
         return Reply(HTTPStatus.NOT_FOUND, PLAIN, _PATHS)
 
-    def _answers(self) -> list[Assessment]:
-        answers = (site.state.answer for site in self.sites.values())
-        return [answer for answer in answers if answer is not None]
+    def _snapshots(self) -> list[Snapshot]:
+        started = (site.snapshot() for site in self.sites.values())
+        return overview_page.worst_first([*started, *(Snapshot(name, None) for name in self.starting)])
+
+    def _documents(self) -> Iterator[dict[str, object]]:
+        for shown in self._snapshots():
+            yield shown.document() | {"nothing_seen": shown.current is None or shown.current.nothing_seen}
 
     def _passed(self, path: str) -> Iterator[bool]:
         return (site.reply(path).status is HTTPStatus.OK for site in self.sites.values())
-
-
-def _index(answers: Sequence[Assessment], errors: Mapping[str, OutboxError], *, whole: bool) -> str:
-    title = overview.summary(answers, len(errors))
-    rows = [_not_watched(error.in_file(file)) for file, error in errors.items()]
-    rows += map(_pipeline, overview.worst_first(answers))
-    body = (
-        f'<header data-title="{title}"><h1>{title}</h1>'
-        '<nav><a href="status.json">JSON</a><a href="metrics">Metrics</a></nav></header>'
-        f'<ul class="card rows changes index">{"".join(rows)}</ul>'
-    )
-    return html_document(title, body) if whole else body
-
-
-def _not_watched(reason: str) -> str:
-    return f"<li>{badge(Severity.CRITICAL)}<b>Not watched</b><p>{html_text(reason)}</p></li>"
-
-
-def _pipeline(answer: Assessment) -> str:
-    name, verdict = html_text(answer.facts.names.pipeline), answer.verdict
-    cause = "" if verdict.severity is Severity.OK else f"<small>{html_text(verdict.finding.summary)}</small>"
-    link = f'<b><a href="pipelines/{name}/">{name}</a></b>'
-    return f"<li>{badge(verdict.severity)}{link}<p>{declared()[verdict.key].headline}{cause}</p></li>"

@@ -190,7 +190,7 @@ def _table(facts: Facts) -> Stage:
     # Both estimates are 0 until the first vacuum.
     parts = [f"about {count(max(outbox.estimated_rows, outbox.live), 'row')}"]
     if outbox.bytes:
-        parts.append(size(outbox.bytes))
+        parts.append(f"{size(outbox.bytes)} when last analyzed")
 
     status = facts.sample.reconciliation
     oldest_seconds = None if relayed(facts) else delivery.oldest_in_flight(facts)
@@ -345,7 +345,9 @@ def _group(facts: Facts, group: GroupFacts, lag: int) -> Stage:
         records_expired(alone) or group_stopped(alone) or group_lagging(alone) or group_dead_letters(alone)
     )
     severity = finding.severity if finding else Severity.OK
-    return Stage(4, "group", group.group.name, state, f"{count(lag, 'record')} behind{age}", severity)
+    dead_letters = facts.postgres and facts.postgres.dead_letters.of(group.group.name)
+    failed = f", {count(dead_letters, 'dead letter')}" if dead_letters else ""
+    return Stage(4, "group", group.group.name, state, f"{count(lag, 'record')} behind{age}{failed}", severity)
 
 
 def _reads(group: GroupFacts, topic: str) -> bool:

@@ -105,7 +105,7 @@ def compared(before: Arrivals, sample: Sample) -> Arrivals:
     impossible; see `_listing`.
     """
     postgres = sample.postgres
-    if not isinstance(postgres, PostgresSample):
+    if not isinstance(postgres, PostgresSample) or (wal_position := postgres.server.wal_position) is None:
         return _interrupted(before)
     listing = _listing(sample, postgres)
     if listing is None:
@@ -138,7 +138,7 @@ def compared(before: Arrivals, sample: Sample) -> Arrivals:
         entry = _followed(entry, before, sample, postgres, listing)
         if postgres.outbox is None:
             passed_wal = min(before.confirmed, listing.read_at_wal)
-            entry = _balanced(entry, passed_wal, sample.at, server.wal_position)
+            entry = _balanced(entry, passed_wal, sample.at, wal_position)
         if period_is_over and not entry.tally.due:
             entry = _with_new_tally(entry, sample.at)
         tables.append(entry)
@@ -198,7 +198,7 @@ def _listing(sample: Sample, postgres: PostgresSample) -> TableListing | None:
     if sample.reconciliation is None or sample.reconciliation.covers_every_event or sample.kafka is None:
         return None
     outbox = AskedTable(sample.names.table, tuple(postgres.counts), (_ALL_TOPICS,), INSERT)
-    return TableListing((outbox,), read_at_wal=postgres.server.wal_position)
+    return TableListing((outbox,), read_at_wal=postgres.server.wal_position or 0)
 
 
 def _renamed(before: Arrivals, listing: TableListing) -> Iterator[AskedTable]:
@@ -340,7 +340,7 @@ def _counted(
     is_late_report = at - (entry.arrived_at or before.since) < LATE_COUNT_SECONDS
     entry = replace(entry, rows=entry.rows + rows, looks=entry.looks + (not is_late_report), counted_at=at)
     if not entry.awaited_at and (entry.rows > entry.ahead or entry.looks >= LOOKS_WITHOUT_RECORDS):
-        return replace(entry, awaited_at=at, awaited_wal=postgres.server.wal_position)
+        return replace(entry, awaited_at=at, awaited_wal=postgres.server.wal_position or 0)
     return entry
 
 

@@ -69,7 +69,7 @@ class Point:
     @property
     def system_identifier(self) -> str | None:
         """The server's system identifier, which its standbys and physical backups share."""
-        return self.cluster.partition("/")[0] if self.cluster else None
+        return (self.cluster or "").partition("/")[0] or None
 
     @property
     def snapshot_offset(self) -> int | None:
@@ -139,7 +139,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
     server, outbox, relay = postgres.server, postgres.outbox, postgres.relay
     point = replace(
         point,
-        cluster=f"{server.system_identifier}/{server.timeline}",
+        cluster=f"{server.system_identifier or ''}/{server.timeline}",
         started_at=server.started_at,
         wal=server.wal_position,
         redo=server.redo_position,

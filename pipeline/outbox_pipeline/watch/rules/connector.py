@@ -16,6 +16,7 @@ from outbox_connectors.shared.text.formatting import duration, size
 from outbox_pipeline.database_checks import connector_privileges
 from outbox_pipeline.servers.postgres.catalog import Sender
 from outbox_pipeline.servers.postgres.positions import HolderKind, PositionCode
+from outbox_pipeline.servers.postgres.providers import OWN_SERVER
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.estimates.facts import Facts, unchanged_seconds
 from outbox_pipeline.watch.estimates.replies import silence_of
@@ -250,6 +251,7 @@ def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.Expla
             foreign=bool(facts.sample.why_foreign),
             unlisted_topics=tuple(sorted(existing_topics - set(facts.names.topics))),
             missing_privilege=missing_privilege(facts),
+            provider=facts.postgres.server.provider if facts.postgres else OWN_SERVER,
         ),
     )
 
@@ -382,7 +384,7 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
     grow across several connections while the slot's confirmed position stays the same.
     """
     slot = facts.slot
-    if slot is None or slot.lost or slot.confirmed_lsn is None:
+    if facts.postgres is None or slot is None or slot.lost or slot.confirmed_lsn is None:
         return None
 
     points = [
@@ -404,6 +406,7 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
         f"slot {slot.name} is decoding the same WAL repeatedly without advancing. It has spilled "
         f"{size(spilled)} to disk in {rounds} attempts within {duration(stalled)}",
         change_setting(
+            facts.postgres.server,
             "wal_sender_timeout",
             "10min",
             "raise wal_sender_timeout to allow more time for decoding. Also raise "

@@ -53,7 +53,9 @@ def disk_figures(facts: Facts, postgres: PostgresSample) -> tuple[Detail, ...]:
         left = f"unknown, with {size(facts.sample.disk.free_bytes)} free on the disk"
 
     wal_dir_bytes = postgres.server.wal_dir_bytes
-    in_all = "unknown (requires the pg_monitor role)" if wal_dir_bytes is None else size(wal_dir_bytes)
+    in_all = "unknown" if wal_dir_bytes is None else size(wal_dir_bytes)
+    if wal_dir_bytes is None and not postgres.server.monitor:
+        in_all += " (requires the pg_monitor role)"
     return Detail(TIME_LEFT, left), Detail("pg_wal", in_all), growth(facts.wal_rates)
 
 
@@ -95,6 +97,8 @@ def wal_limit(postgres: PostgresSample, disk: DiskSample) -> Detail:
         text += f", with {size(disk.free_bytes)} free on the disk"
     elif cap is not None:
         text += ", unless the disk fills up first (see --disk-size)"
+    if spilled := postgres.server.spill_file_bytes:
+        text += f"; the slots' spill files in pg_replslot take {size(spilled)}"
     return Detail("limit", text)
 
 

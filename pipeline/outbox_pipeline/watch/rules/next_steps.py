@@ -7,11 +7,11 @@ from typing import Final
 from psycopg import sql
 
 from outbox_connectors.findings import NextStep
-from outbox_pipeline.servers.postgres import lsn, shard_layout, step_sql
+from outbox_pipeline.servers.postgres import lsn, providers, shard_layout, step_sql
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, show_slot
 from outbox_pipeline.servers.postgres.shell_commands import psql
-from outbox_pipeline.watch.sources.sample import WatchedNames
+from outbox_pipeline.watch.sources.sample import ServerSample, WatchedNames
 
 RECREATE_TOPIC: Final = NextStep(
     "create the topic, then republish its events from the outbox table", (APPLY, RECOVER)
@@ -81,18 +81,27 @@ def look_at_connector(advice: str) -> NextStep:
     return NextStep(advice, ("outboxctl connectors status",))
 
 
-def change_setting(name: str, value: str, advice: str) -> NextStep:
-    """Return a next step with `advice` and a command that changes a server setting without a restart."""
+def change_setting(server: ServerSample, name: str, value: str, advice: str) -> NextStep:
+    """Return a next step with `advice` and a command that changes a server setting without a restart.
+
+    On a managed service, the step says where to change it instead.
+    """
+    if not server.provider.has_superuser:
+        return NextStep(f"{advice}. To do so, {server.provider.how_to_set(name, value)}")
     return NextStep(advice, (psql(f"ALTER SYSTEM SET {name} = {quoted(value)}", "SELECT pg_reload_conf()"),))
 
 
-def limit_wal(value: str, advice: str, *, on_standby: bool) -> NextStep:
+def limit_wal(server: ServerSample, value: str, advice: str) -> NextStep:
     """Return the command that sets max_slot_wal_keep_size to `value`, a size with its unit.
 
     The command first checks the slots. If a usable slot retains more WAL than `value`, the command fails and
     changes nothing.
     """
-    wal_end = "pg_last_wal_replay_lsn()" if on_standby else "pg_current_wal_lsn()"
+    if not server.provider.has_superuser:
+        step = change_setting(server, providers.WAL_LIMIT, value, advice)
+        return NextStep(f"{step.advice}. First check that no slot keeps more by now", ("outboxctl slots",))
+
+    wal_end = "pg_last_wal_replay_lsn()" if server.in_recovery else "pg_current_wal_lsn()"
     # ALTER SYSTEM cannot be made conditional, so this check raises an error that stops psql first.
     check = step_sql.fail_if(_EXCEEDS_LIMIT.format(wal_end, quoted(value)), "a slot keeps more by now")
     change = f"ALTER SYSTEM SET max_slot_wal_keep_size = {quoted(value)}"

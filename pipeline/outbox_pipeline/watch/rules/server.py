@@ -6,6 +6,7 @@ from outbox_connectors.findings import Detail, NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, number, size
 from outbox_pipeline.servers.postgres import catalog
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
+from outbox_pipeline.servers.postgres.providers import WAL_LIMIT, Provider
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes
 from outbox_pipeline.watch.rules import (
@@ -29,11 +30,12 @@ from outbox_pipeline.watch.rules.next_steps import (
     look_at_connector,
     table,
 )
-from outbox_pipeline.watch.sources.sample import PostgresSample, ServerSample
+from outbox_pipeline.watch.sources.sample import ARCHIVE_QUEUE, PostgresSample, ServerSample
 from outbox_pipeline.watch.thresholds import MIB
 from outbox_pipeline.watch.verdict import UnreachableSource
 
 USUAL_LIMIT_BYTES = 10 * 1024 * MIB
+_GIVE_DISK_SIZE = "set watch.disk.size or pass --disk-size, and the time until the disk is full is watched"
 ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confirmed this much later
 
 
@@ -126,17 +128,28 @@ def still_delivers(facts: Facts) -> bool:
     setups=Setup.ANY_SLOT,
 )
 def wal_unbounded(facts: Facts) -> Diagnosis | None:
-    """Report that max_slot_wal_keep_size is not set, even if the slot currently retains little WAL."""
+    """Report that max_slot_wal_keep_size is not set, even if the slot currently retains little WAL.
+
+    Where the user cannot set it, this is reported only while the free disk space is unknown.
+    """
     postgres, slot = facts.postgres, facts.slot
     if postgres is None or slot is None or facts.is_copy or slot.lost:
         return None
     if postgres.server.settings.slot_cap_bytes is not None:
         return None
 
+    provider, free_bytes = postgres.server.provider, facts.sample.disk.free_bytes
+    if _can_limit_wal(provider, free_bytes):
+        step = _limit_wal(facts, postgres)
+    elif provider.has_disk and free_bytes is None:
+        step = NextStep(f"{provider.name} does not let you set a limit, so {_GIVE_DISK_SIZE}")
+    else:
+        return None  # `time_running_out` watches the disk
+
     return Diagnosis(
         "nothing limits the WAL that slots keep, so a stalled slot could fill the disk and stop "
         f"PostgreSQL{_kept_most(facts)}",
-        _limit_wal(facts, postgres),
+        step,
         evidence={
             "retained": facts.retained,
             "wal_status": slot.wal_status,
@@ -145,6 +158,11 @@ def wal_unbounded(facts: Facts) -> Diagnosis | None:
         details=wal_figures(facts),
         is_precaution=True,
     )
+
+
+def _can_limit_wal(provider: Provider, free_bytes: int | None) -> bool:
+    fits_on_disk = free_bytes is None or provider.lowest_wal_limit_bytes <= free_bytes // 2
+    return WAL_LIMIT not in provider.fixed and fits_on_disk
 
 
 def _limit_wal(facts: Facts, postgres: PostgresSample) -> NextStep:
@@ -157,7 +175,11 @@ def _limit_wal(facts: Facts, postgres: PostgresSample) -> NextStep:
         "free disk space"
     )
     most_retained = max((retained_bytes(postgres, slot) or 0 for slot in postgres.slots), default=0)
-    limit = max(USUAL_LIMIT_BYTES, 2 * most_retained)
+    lowest = postgres.server.provider.lowest_wal_limit_bytes
+    if lowest and facts.sample.disk.free_bytes is None:
+        advice += f". It must be {size(lowest)} or more; if that is too much, {_GIVE_DISK_SIZE}"
+
+    limit = max(USUAL_LIMIT_BYTES, 2 * most_retained, lowest)
     if facts.sample.disk.free_bytes is not None:
         limit = min(limit, facts.sample.disk.free_bytes // 2)
 
@@ -166,8 +188,8 @@ def _limit_wal(facts: Facts, postgres: PostgresSample) -> NextStep:
 
     value = "10GB" if limit == USUAL_LIMIT_BYTES else f"{limit // MIB}MB"
     if _stays_far_below(facts, postgres, most_retained, limit):
-        return change_setting("max_slot_wal_keep_size", value, advice)
-    return limit_wal(value, advice, on_standby=postgres.server.in_recovery)
+        return change_setting(postgres.server, WAL_LIMIT, value, advice)
+    return limit_wal(postgres.server, value, advice)
 
 
 def _stays_far_below(facts: Facts, postgres: PostgresSample, most_retained: int, limit: int) -> bool:
@@ -212,7 +234,8 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
         return None
 
     server = postgres.server
-    excess = None if server.wal_dir_bytes is None else server.wal_dir_bytes - explained_bytes(postgres)
+    explained = explained_bytes(postgres)
+    excess = None if server.wal_dir_bytes is None or explained is None else server.wal_dir_bytes - explained
     is_large = excess is not None and excess >= facts.thresholds.unexplained_bytes
     stalled_seconds = _archiver_stalled_seconds(server)
     severity = Severity.WARNING
@@ -241,6 +264,11 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
     else:
         return None
 
+    if not server.provider.has_superuser:
+        step = NextStep(
+            f"ask the support of {server.provider.name}, which runs the archiver and the checkpoints"
+        )
+
     evidence = {
         "wal_dir_bytes": server.wal_dir_bytes,
         "excess": excess,
@@ -256,16 +284,21 @@ def _archiver_stalled_seconds(server: ServerSample) -> float:
     failure if archive_command hangs or is not found. If the role cannot list those files and archiving is
     failing, the result is the time since the last success.
     """
-    is_failing_unlisted = server.wal_dir_bytes is None and server.archive_failing
+    is_failing_unlisted = (
+        server.wal_dir_bytes is None or ARCHIVE_QUEUE in server.unknown
+    ) and server.archive_failing
     if server.unarchived_since is None and not is_failing_unlisted:
         return 0.0
     times = (server.unarchived_since, server.archived_at, server.started_at)
     return server.clock - max(at for at in times if at is not None)
 
 
-def explained_bytes(postgres: PostgresSample) -> int:
+def explained_bytes(postgres: PostgresSample) -> int | None:
     """Return the largest expected size of pg_wal in bytes: retained WAL plus segments kept for recycling."""
     server = postgres.server
+    if server.wal_position is None or server.redo_position is None:
+        return None
+
     starts = [slot.restart_lsn for slot in postgres.slots if slot.restart_lsn is not None and not slot.lost]
     retained = max((server.wal_position - start for start in starts), default=0)
     since_redo = server.wal_position - server.redo_position

@@ -196,10 +196,10 @@ def slot_unreserved(facts: Facts) -> Diagnosis | None:
         f"slot {slot.name} has exceeded {setting} ({size(allowed)}){_beyond(slot)} and is about to "
         "be lost, but can still be saved",
         limit_wal(
+            postgres.server,
             new_limit,
             "check the free disk space first, then raise the limit. Do not run CHECKPOINT, because that "
             "would invalidate the slot",
-            on_standby=postgres.server.in_recovery,
         ),
         evidence={
             "safe_wal_size": slot.safe_wal_bytes,

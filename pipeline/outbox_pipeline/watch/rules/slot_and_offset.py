@@ -33,6 +33,7 @@ from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
 # Within one sample, the servers may respond up to this many seconds apart.
 SAMPLE_SECONDS = 5.0
+HIGHEST_LSN = 2**64 - 1
 
 
 def position(facts: Facts, code: PositionCode) -> Finding | None:
@@ -163,6 +164,9 @@ def _log_end(facts: Facts, postgres: PostgresSample) -> int:
     offset was read before PostgreSQL was sampled, so timing cannot explain the difference.
     """
     end = postgres.server.wal_position
+    if end is None:
+        return HIGHEST_LSN
+
     earlier_offsets = [point.offset for point in facts.whole_past if point.offset is not None]
     offset = facts.connect.offset_lsn if facts.connect else None
     was_beyond_end = (

@@ -20,6 +20,7 @@ from outbox_connectors.findings import NextStep
 from outbox_connectors.shared.text import shell
 from outbox_pipeline.connect import answers
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, RECOVERY
+from outbox_pipeline.servers.postgres.providers import OWN_SERVER, Provider
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.rules.next_steps import add_table, change_publication, identifier, table
 from outbox_pipeline.watch.sources.sample import WatchedNames
@@ -212,6 +213,7 @@ class FailureContext:
     foreign: bool = False
     unlisted_topics: tuple[str, ...] = ()  # event topics that are not in kafka.aggregates
     missing_privilege: tuple[str, NextStep] | None = None  # without an outbox: what the catalogs show
+    provider: Provider = OWN_SERVER
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,6 +254,9 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
     if cause is FailureCause.DATABASE_OUT_OF_REACH and "Tolerance exceeded in error handler" in trace:
         meaning = "a converter or transformation cannot reach a server, such as a schema registry"
         step = NextStep("first make sure that the worker can reach that server", (RESTART,))
+    elif cause is FailureCause.WAL_LEVEL and not context.provider.has_superuser:
+        meaning = _MEANINGS[cause][0]
+        step = NextStep(f"first, {context.provider.how_to_enable_decoding()}", (RESTART,))
     elif context.names.capture is not Capture.OUTBOX and cause not in _OF_ANY_CONNECTOR:
         meaning, step = _without_outbox(cause, trace, context)
     elif cause is FailureCause.LOGIN and "pg_hba.conf" in trace and "authentication failed" not in trace:
@@ -260,6 +265,11 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
             "first allow the connection in pg_hba.conf and reload PostgreSQL, or correct the connector's "
             "sslmode"
         )
+        if not context.provider.has_superuser:
+            advice = (
+                f"first allow the connection in the network settings of {context.provider.name}, or correct "
+                "the connector's sslmode"
+            )
         step = NextStep(advice, (RESTART,))
     else:
         meaning, step = _adjusted_meaning(cause, exceptions, context)
@@ -469,8 +479,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
     FailureCause.WAL_LEVEL: (
         "the server's wal_level is too low for logical decoding",
         NextStep(
-            "run the following command as a superuser, restart PostgreSQL, and then restart the task. On a "
-            "managed service, enable logical replication in the instance's settings instead",
+            "run the following command as a superuser, restart PostgreSQL, and then restart the task",
             (psql("ALTER SYSTEM SET wal_level = logical"),),
         ),
     ),
@@ -606,6 +615,10 @@ def _column_list(names: WatchedNames) -> tuple[str, NextStep]:
 
 def _password_step(context: FailureContext) -> NextStep:
     """Return a step that prompts for the role's password, because the definition does not contain it."""
+    if not context.provider.takes_hashed_passwords:  # as psql would send one
+        role = f"role {context.names.connector_user} in the console of {context.provider.name}"
+        return NextStep(f"first reset the password of {role}, and give it to the worker", (APPLY,))
+
     ask = psql(rf"\password {identifier(context.names.connector_user)}", writes=True)
     return NextStep(
         "at the prompt, enter the password that the worker uses for database.password", (ask, APPLY)

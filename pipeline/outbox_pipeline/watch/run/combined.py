@@ -75,7 +75,13 @@ class CombinedWatch:
 
     def reply(self, path: str) -> Reply:
         sites = {name: watch.pages for name, watch in self._running.copy().items()}
-        return CombinedPages(sites, self._errors.copy()).reply(path)
+        errors = self._errors.copy()
+        starting = [
+            one.pipeline
+            for one in self._definitions
+            if one.pipeline not in sites and one.source not in errors
+        ]
+        return CombinedPages(sites, errors, starting).reply(path)
 
     def _keep_watching(self, definition: Definition, pause_seconds: float) -> None:
         """Watch a pipeline until `stop` is called, beginning after `pause_seconds`.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -264,7 +265,7 @@ class RunningWatch:
 
         self.state = AssessmentLog(partial(assess_all, [shard.step for shard in self._shards]))
         stale_seconds = 3 * options.interval_seconds + SLOWEST_SECONDS
-        self.pages = StatusPages(self.state, self.counts, stale_seconds)
+        self.pages = StatusPages(self.state, self.counts, stale_seconds, os.getcwd())
         self._notification = NotificationState()
         self.failure = ""  # the error that stopped the watch, if any
 

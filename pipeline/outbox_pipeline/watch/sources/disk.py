@@ -37,12 +37,13 @@ def measure_path(path: str, seen: PostgresSample | None) -> DiskSample:
 
 
 def of_size(size_bytes: int, data_bytes: int, seen: PostgresSample) -> DiskSample:
-    """Compute the free space by subtracting the data and the WAL from the disk size. Performs no I/O.
+    """Compute the free space by subtracting data, spill files and WAL from the disk size. Performs no I/O.
 
     If the role cannot list pg_wal, only the WAL that is still needed is subtracted. That is sufficient,
     because PostgreSQL reuses the remaining segments first.
     """
     server = seen.server
+    data_bytes += server.spill_file_bytes or 0
     wal_bytes = server.wal_dir_bytes
     if wal_bytes is None:
         wal_bytes = seen.needed_wal_bytes + server.settings.segment_bytes

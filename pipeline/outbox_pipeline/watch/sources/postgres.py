@@ -27,6 +27,7 @@ from outbox_pipeline.servers.postgres import (
     catalog,
     locks,
     outbox_shape,
+    providers,
     shard_layout,
     trust,
 )
@@ -39,9 +40,12 @@ from outbox_pipeline.servers.state.gap_table import parse_gaps
 from outbox_pipeline.servers.state.relay_names import RelayNames
 from outbox_pipeline.watch.sources.asked_tables import listing_of
 from outbox_pipeline.watch.sources.inboxes import InboxSource
+from outbox_pipeline.watch.sources.optional_functions import FUNCTIONS, OptionalFunctions, expression
 from outbox_pipeline.watch.sources.periodic_checks import PeriodicChecks
 from outbox_pipeline.watch.sources.relay import RelaySource, age, first
 from outbox_pipeline.watch.sources.sample import (
+    IDENTITY,
+    WAL_POSITION,
     GapTable,
     OutboxSample,
     PostgresSample,
@@ -92,8 +96,41 @@ class _ConnectedSource:
 
     def __init__(self, slot: str) -> None:
         self._conn: psycopg.Connection[Any] | None = None
+        self._slot = slot
+        self._functions = OptionalFunctions()
+        self._provider = providers.OWN_SERVER
         self.checks = PeriodicChecks(slot)
         self._is_blocked = False  # a lock has kept the latest attempt from reading something
+
+    def _prepare(self, conn: psycopg.Connection[Any]) -> None:
+        """Make a new session read-only with time-outs, and find out what the server offers."""
+        conn.execute(sql.get("watch_session"), TIMEOUTS)
+        self._provider = providers.read(conn)
+        self._functions.probe(conn)
+
+    def _read(
+        self,
+        conn: psycopg.Connection[Any],
+        document: Mapping[str, Any],
+        publication: Any,
+        oldest: float | None,
+    ) -> PostgresSample:
+        """Build a sample from the main statement's `document`, and add the figures of the server's folders.
+
+        Raises AccessDenied if there is a usable slot but no WAL position, which all its figures need.
+        """
+        unknown = self._functions.unknown
+        self._functions.follow_privileges(document["denied"])
+        sample = read(document, publication, self._functions.read_files(conn), oldest)
+
+        if WAL_POSITION in unknown and (slot := sample.slot(self._slot)) and not slot.lost:
+            self.close()
+            remedy = "grant EXECUTE on that function to the role"
+            raise AccessDenied(f"a slot cannot be watched without {FUNCTIONS[WAL_POSITION]}", remedy=remedy)
+
+        unknown |= self._functions.unknown
+        server = replace(sample.server, provider=self._provider, unknown=tuple(sorted(unknown)))
+        return replace(sample, server=server)
 
     @contextmanager
     def _unless_locked(self) -> Iterator[None]:
@@ -164,6 +201,7 @@ class PostgresSource(_ConnectedSource):
             **catalog.publication_values(names.publication, table, members=False),
             "heartbeat_sender": names.heartbeat_sender,
             "settings": list(SETTINGS),
+            "functions": list(FUNCTIONS.values()),
             "slot": names.slot,
             "id": (columns and columns.id) or "id",
             "gap": gap_table.relation(table)["gap"],
@@ -179,7 +217,6 @@ class PostgresSource(_ConnectedSource):
         self._inboxes = InboxSource(names.groups)
 
         self._look_again = False
-        self._may_list_wal = False
         self._readable = False  # the outbox is trusted, and this role may select from it
         self._id_indexed = False
         self._trusted = False  # the trust check has found nothing against the outbox
@@ -216,7 +253,7 @@ class PostgresSource(_ConnectedSource):
         """Open a read-only session with time-outs, and check whether the outbox table is safe to read."""
         conn = self._conn = self._connect()
         try:
-            conn.cursor().execute(sql.get("watch_session"), TIMEOUTS)
+            self._prepare(conn)
             self._is_shape_read = False
             conn.prepare_threshold = 0  # the trust check runs again for the gap table, and is slow to plan
             # Reading a view, or a table with a policy, runs code of its owner.
@@ -254,12 +291,13 @@ class PostgresSource(_ConnectedSource):
                 self._has_events, self._is_shape_read = self._read_shape(conn), True
 
         major = conn.info.server_version // 10000
-        main, publication, gap_table_lookup, wal, gaps, oldest, row_filter = (conn.cursor() for _ in range(7))
-        lock_holder = conn.cursor()
+        main, publication, gap_table_lookup, gaps, oldest, row_filter, lock_holder = (
+            conn.cursor() for _ in range(7)
+        )
 
         try:
             with conn.pipeline() as pipeline:
-                main.execute(sample_statement(), self._parameters, prepare=True)
+                main.execute(sample_statement(self._functions.unknown), self._parameters, prepare=True)
                 publication.execute(
                     publication_statement("read_publication", major), self._parameters, prepare=True
                 )
@@ -270,9 +308,6 @@ class PostgresSource(_ConnectedSource):
 
                 if self._gap_oid is not None:  # before anything that waits for a lock on the outbox
                     gaps.execute(self._open_gaps_statement(), self._parameters, prepare=True)
-                    pipeline.sync()
-                if self._may_list_wal:
-                    wal.execute(sql.get("watch_wal_files"), prepare=True)
                     pipeline.sync()
                 if self._shard:
                     row_filter.execute(
@@ -290,7 +325,7 @@ class PostgresSource(_ConnectedSource):
         except (*HARMLESS, Refused) as error:
             if isinstance(error, Refused):  # a table has become untrusted
                 self._trusted = not trust.find_untrusted_of_outbox(conn, self._table, self._policy)
-            self._may_list_wal = self._readable = False
+            self._readable = False
             self._relay.forget()
             if gaps.description is None:  # otherwise the gaps were read before another statement failed
                 self._gap_oid = None
@@ -301,10 +336,10 @@ class PostgresSource(_ConnectedSource):
             raise psycopg.OperationalError(
                 "the statement was canceled by a lock timeout or a statement timeout"
             )
-        sample = read(document, first(publication), first(wal), first(oldest))
+        sample = self._read(conn, document, first(publication), first(oldest))
         sample = self._with_shards(sample, document["publications"], first(row_filter))
 
-        self._may_list_wal, self._id_indexed = document["may_list_wal"], document["id_indexed"]
+        self._id_indexed = document["id_indexed"]
         self._readable = (
             self._trusted and self._is_shape_read and bool(sample.outbox and sample.outbox.readable)
         )
@@ -358,10 +393,13 @@ def _lock_holder(cursor: psycopg.Cursor[Any]) -> LockHolder | None:
 
 
 @cache
-def sample_statement() -> bytes:
-    """Return the statement `watch_sample`, with the catalog queries embedded in it."""
-    names = ("read_slots", "read_transactions", "read_publication_comments", "identity_read")
-    parts = {name: composed.SQL(sql.get(name)) for name in names}
+def sample_statement(unknown: frozenset[str] = frozenset()) -> bytes:
+    """Return the statement `watch_sample`, with its queries embedded, and NULL for `unknown` figures."""
+    names = ("read_slots", "read_transactions", "read_publication_comments", "watch_find_denied")
+    parts: dict[str, composed.Composable] = {name: composed.SQL(sql.get(name)) for name in names}
+    parts |= {figure: expression(figure, unknown) for figure in FUNCTIONS}
+    identity = composed.SQL("({})").format(composed.SQL(sql.get("identity_read")))
+    parts["identity"] = composed.NULL if IDENTITY in unknown else identity
     counts = _counts_statement("ARRAY(SELECT oid FROM tree WHERE relkind = 'r')")
     return composed.SQL(sql.get("watch_sample")).format(**parts, outbox_counts=counts).as_bytes(None)
 
@@ -378,7 +416,7 @@ def _row_counts(raw: Mapping[str, list[int]]) -> dict[int, TableStatistics]:
 def read(
     document: Mapping[str, Any],
     publication: Mapping[str, Any] | None,
-    wal_files: Mapping[str, Any] | None,
+    wal_files: Mapping[str, Any],
     oldest: float | None,
 ) -> PostgresSample:
     """Build a `PostgresSample` from the JSON results of the sampling queries. Performs no I/O.
@@ -388,8 +426,7 @@ def read(
     outbox, settings = document["outbox"], _settings(document["settings"])
     server = ServerSample(
         **document["server"],
-        wal_dir_bytes=wal_files["bytes"] if wal_files else None,
-        unarchived_since=wal_files["unarchived_since"] if wal_files else None,
+        **{"wal_dir_bytes": None, **wal_files},
         settings=settings,
     )
     return PostgresSample(
@@ -400,7 +437,7 @@ def read(
         publication=Publication(**publication) if publication else None,
         heartbeat_senders=document["heartbeat_senders"],
         counts=_row_counts(document["counts"]),
-        other_origin=origin.parse(document["identity"]).difference,
+        other_origin=document["identity"] and origin.parse(document["identity"]).difference,
     )
 
 
@@ -489,7 +526,7 @@ class TablesSource(_ConnectedSource):
         try:
             if self._conn is None or self._conn.closed:
                 self._conn = self._connect()
-                self._conn.execute(sql.get("watch_session"), TIMEOUTS)
+                self._prepare(self._conn)
                 self._next_listing_at = -inf  # this may be a new server, with other oids
             sample = self._sample(self._conn, self._look)
             return replace(sample, no_heartbeat=self._no_heartbeat, sent_tables=self._sent)
@@ -511,13 +548,12 @@ class TablesSource(_ConnectedSource):
         major = conn.info.server_version // 10000
         no_outbox = catalog.publication_values(publication_of(self._config), None, members=False)
         no_outbox |= {"heartbeat_sender": "", "base_publication": None, "id": None}
-        values = {**no_outbox, "settings": list(SETTINGS)}
-        document = first(conn.execute(sample_statement(), values, prepare=True))
+        values = {**no_outbox, "settings": list(SETTINGS), "functions": list(FUNCTIONS.values())}
+        document = first(conn.execute(sample_statement(self._functions.unknown), values, prepare=True))
         publication = conn.execute(publication_statement("read_publication", major), values, prepare=True)
-        wal = conn.execute(sql.get("watch_wal_files"), prepare=True) if document["may_list_wal"] else None
-        sample = read(document, first(publication), first(wal), None)
+        sample = self._read(conn, document, first(publication), None)
         if is_listed_anew:
-            self._listing = replace(self._listing, read_at_wal=sample.server.wal_position)
+            self._listing = replace(self._listing, read_at_wal=sample.server.wal_position or 0)
 
         captured = [counts[oid] for oid in self._tables]
         return replace(

@@ -22,6 +22,7 @@ from outbox_pipeline.servers.kafka.unread_records import Unread
 from outbox_pipeline.servers.postgres.captured_tables import ConnectorPrivileges, SkippedTables
 from outbox_pipeline.servers.postgres.catalog import DEBEZIUM, OpenTransaction, Publication, Slot
 from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters, SavedPosition
+from outbox_pipeline.servers.postgres.providers import OWN_SERVER, Provider
 from outbox_pipeline.servers.postgres.shard_layout import ShardLayout
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state.gap_table import Gap
@@ -29,6 +30,8 @@ from outbox_pipeline.servers.state.publisher import Publisher, PublisherEvidence
 from outbox_pipeline.watch.verdict import UnreachableSource
 
 DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have grown for months
+# Figures of `optional_functions` that mean more than None if they are unknown.
+WAL_POSITION, IDENTITY, ARCHIVE_QUEUE = "wal_position", "system_identifier", "unarchived_since"
 
 
 def waiting_position_of(position: int | None) -> int:
@@ -162,14 +165,14 @@ class ServerSample:
     """The server-wide state of PostgreSQL: version, WAL positions and settings."""
 
     version: int  # as in server_version_num
-    system_identifier: str
-    timeline: int
+    system_identifier: str | None
+    timeline: int | None
     started_at: float  # epoch, the server's clock
     clock: float  # epoch, the server's clock, when it answered
     in_recovery: bool
-    wal_position: int  # written on a primary; received or replayed on a standby
-    redo_position: int  # start of the last completed checkpoint
-    checkpoint_at: float  # epoch, the server's clock: start of the last completed checkpoint
+    wal_position: int | None  # written on a primary; received or replayed on a standby
+    redo_position: int | None  # start of the last completed checkpoint
+    checkpoint_at: float | None  # epoch, the server's clock: start of the last completed checkpoint
     wal_dir_bytes: int | None  # None: no right to read it
     archive_failing: bool
     settings: ServerSettings
@@ -178,6 +181,9 @@ class ServerSample:
     free_wal_senders: int | None = None  # how many more max_wal_senders allows
     archived_at: float | None = None  # epoch: when the archiver last succeeded
     unarchived_since: float | None = None  # epoch; None: no file waits for the archiver, or no right to look
+    spill_file_bytes: int | None = None  # of all slots
+    unknown: tuple[str, ...] = ()  # the figures whose functions this session cannot call
+    provider: Provider = OWN_SERVER
 
     @property
     def major(self) -> int:
@@ -321,8 +327,9 @@ class PostgresSample:
     def needed_wal_bytes(self) -> int:
         """The bytes of WAL that the server must keep for its slots, crash recovery and wal_keep_size."""
         starts = [slot.restart_lsn for slot in self.slots if slot.restart_lsn is not None and not slot.lost]
-        oldest = min([self.server.redo_position, *starts])
-        return max(self.server.wal_position - oldest, self.server.settings.wal_keep_bytes)
+        end = self.server.wal_position or 0
+        oldest = min([end if self.server.redo_position is None else self.server.redo_position, *starts])
+        return max(end - oldest, self.server.settings.wal_keep_bytes)
 
     @property
     def oldest_feedback_slot(self) -> Slot | None:

@@ -540,7 +540,8 @@ def _offset_seems_ahead(connect: ConnectSample | UnreachableSource | None, datab
     This can be a false alarm, because the offset may have been stored after the WAL's end was read. The
     caller therefore reads PostgreSQL again.
     """
-    return isinstance(connect, ConnectSample) and (connect.offset_lsn or 0) > database.server.wal_position
+    end = database.server.wal_position
+    return isinstance(connect, ConnectSample) and end is not None and (connect.offset_lsn or 0) > end
 
 
 def _kafka_of_tables(definition: Definition) -> KafkaSource:
