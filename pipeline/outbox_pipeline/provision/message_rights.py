@@ -82,6 +82,6 @@ def findings(live: LiveMessageRights, provider: Provider = OWN_SERVER) -> Iterat
         return
 
     owner = "the owner of the function" + " (a superuser)" * provider.has_superuser
-    step = NextStep(f"set postgres.restrict_messages: true, and run outboxctl apply as {owner}; {AFFECTED}")
+    step = NextStep(f"as {owner}, set postgres.restrict_messages: true and run outboxctl apply; {AFFECTED}")
     source = "measured on Debezium 3.7.0.Final"
     yield Finding("messages_public", Severity.WARNING, cause, step, source, kind=FindingKind.EXPOSES)

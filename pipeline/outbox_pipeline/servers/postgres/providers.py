@@ -6,7 +6,6 @@ docs/reference/managed-postgres.md cites the source of each entry.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
@@ -55,7 +54,7 @@ class Provider:
             then = "restart" if restart else "reload"
             return f"run ALTER SYSTEM SET {setting} = {literal}, then {then} PostgreSQL"
 
-        place = self.place.format(setting=setting, value=shlex.quote(value))
+        place = self.place.format(setting=setting, value=value)
         then = ", and restart the instance" if restart else ""
         return f"on {self.name}, set {setting} = {self._spelled(value)} {place}{then}"
 
