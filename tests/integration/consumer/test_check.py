@@ -160,7 +160,7 @@ def test_check_command_reports_a_mismatched_event_type_header(
 ) -> None:
     bench.send({}, headers=[("id", str(uuid.uuid4())), ("eventType", "Placed")])
     bench.flush()
-    assert "RecordLayout(type='header:eventType')" in on_app(bench.applying(), CHECK, 5)
+    assert "record='debezium'" in on_app(bench.applying(), CHECK, 5)
 
 
 def test_check_command_does_not_predict_retries_of_dead_letters_that_a_handler_rejected(

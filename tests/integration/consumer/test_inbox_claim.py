@@ -264,7 +264,7 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         "find": composing.SQL("SELECT"),
         "create": composing.SQL("NULL"),
         **dict.fromkeys(("parked", "parked_name", "job_name", "suffix"), composing.Literal("x")),
-        **dict.fromkeys(("group_name", "position_name"), composing.Literal("x")),
+        **dict.fromkeys(("group_name", "position_name", "name"), composing.Literal("x")),
     }
     text = sql.compose(name, "inbox", **parts).decode()
     numbers: dict[str, int] = {}

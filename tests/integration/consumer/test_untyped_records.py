@@ -67,7 +67,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 @pytest.mark.parametrize(
     ("name", "told", "remedy"),
     [
-        ("eventType", "its headers are id, eventType;", "type='header:eventType'"),
+        ("eventType", "its headers are id, eventType;", "record='debezium'"),
         ("ce_type", "its headers are id, ce_type;", "type='header:ce_type'"),
         ("", "its headers are id;", "type=..."),
     ],
@@ -92,7 +92,7 @@ def test_an_empty_record_without_a_type_header_stops_the_consumer(bench: Bench) 
     for value in (None, b""):
         bench.send(value, headers=[("id", str(uuid7()).encode()), ("eventType", b"Placed")], partition=0)
         bench.flush()
-    with pytest.raises(UntypedRecords, match="type='header:eventType'"):
+    with pytest.raises(UntypedRecords, match="record='debezium'"):
         bench.applying().run()
     assert offset(bench) == 0
 
