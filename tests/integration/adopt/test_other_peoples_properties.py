@@ -64,7 +64,7 @@ def test_the_heartbeats_stay_away_from_the_subscribers(
     existing: ExistingOutbox, is_among_events: bool
 ) -> None:
     existing.start(DEBEZIUM_DEFAULT, {"topic.prefix": existing.name + ".event" * is_among_events})
-    existing.adopt()
+    assert not [limit for limit in existing.adopt()["limits"] if "heartbeat" in limit]
     assert "proved" in existing.run("apply").out
     existing.assert_consumers_saw_no_difference()
 

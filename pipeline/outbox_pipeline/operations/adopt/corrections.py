@@ -135,7 +135,10 @@ def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str | None
     ):
         return f"only {publication.owner} may add a heartbeat table to the publication"
     config = corrected(survey.connector.config, list(_own_tables(survey)))
-    return why_no_heartbeat(definition, config | _capturing_heartbeats(config, definition), topic_exists=True)
+    config |= _capturing_heartbeats(config, definition)
+    if definition.heartbeat_topic != definition.heartbeat_table_topic:
+        config |= _moving_heartbeats(config, definition)
+    return why_no_heartbeat(definition, config, topic_exists=True)
 
 
 def _capturing_heartbeats(config: Mapping[str, str], definition: Definition) -> dict[str, str]:
@@ -156,12 +159,15 @@ def _capturing_heartbeats(config: Mapping[str, str], definition: Definition) -> 
 def _moving_heartbeats(config: Mapping[str, str], definition: Definition) -> dict[str, str]:
     """Return the properties that rename the heartbeat topic, if it is named like the event topics."""
     prefix, is_template, suffix = definition.kafka.topic.partition(TOPIC_PLACEHOLDER)
-    topic = definition.heartbeat_topic
-    if not (is_template and (topic.startswith(prefix) if prefix else suffix and topic.endswith(suffix))):
+    topic, aliases = definition.heartbeat_table_topic, View(config).names("transforms")
+    is_among_events = is_template and (
+        topic.startswith(prefix) if prefix else suffix and topic.endswith(suffix)
+    )
+    if HEARTBEAT_ROUTER in aliases or not is_among_events:
         return {}
 
     return {
-        "transforms": ",".join((*View(config).names("transforms"), HEARTBEAT_ROUTER)),
+        "transforms": ",".join((*aliases, HEARTBEAT_ROUTER)),
         f"transforms.{HEARTBEAT_ROUTER}.type": REGEX_ROUTER,
         f"transforms.{HEARTBEAT_ROUTER}.regex": profile.pattern(topic),
         f"transforms.{HEARTBEAT_ROUTER}.replacement": f"__outbox-heartbeat.{definition.pipeline}",
