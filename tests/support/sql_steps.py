@@ -42,7 +42,7 @@ from outbox_pipeline.servers.state.publisher import Publisher, Why
 from outbox_pipeline.watch.rules import next_steps, task_failures
 from support import watch_samples as samples
 from support.verdict_samples import SAMPLES, lasting
-from support.watch_samples import HEALTHY, NAMES, PUBLICATION, SLOT, WRITER
+from support.watch_samples import HEALTHY, NAMES, POSTGRES, PUBLICATION, SLOT, WRITER
 
 PACKAGE = Path(outbox_pipeline.__file__).parent
 BUILDERS = ("psql", "alter_script", "step_sql.script", "tables.alter_script")
@@ -113,7 +113,7 @@ def _of_the_watch(_: Connection, definition: Definition) -> Iterator[str]:
         yield from _commands(*samples.verdict(*series).all_findings)
 
     yield from next_steps.look_at(replace(WRITER, gid="x", pid=None)).commands
-    yield from next_steps.limit_wal("10GB", "", on_standby=False).commands
+    yield from next_steps.limit_wal(POSTGRES.server, "10GB", "").commands
     yield next_steps.drop_on_standby(SLOT)
     yield from slots.steps_past_publication(definition, SLOT).split(" && ")
     yield from server.WrongSetting(

@@ -64,6 +64,7 @@ def test_adopt_preserves_a_connector_config_except_for_settings_that_lose_events
     rendered["table.include.list"] = rendered["table.include.list"].removesuffix(
         "," + pattern(str(definition.heartbeat_table))
     )
+    rendered["transforms"] = rendered["transforms"].removesuffix(",outboxHeartbeat")
     assert {key: rendered[key] for key in rendered.keys() - CORRECTED - for_heartbeats} == {
         key: without_secret(key, value) for key, value in config.items()
     }

@@ -16,6 +16,7 @@ from outbox_pipeline.servers.postgres.positions import end_session
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.watch.rules.next_steps import limit_wal
 from support.waiting import PATIENCE_SECONDS, until
+from support.watch_samples import POSTGRES
 
 HOLD_A_SLOT = "SELECT pg_create_logical_replication_slot(%s, 'pgoutput', temporary => true)"
 
@@ -50,7 +51,7 @@ def test_a_suggested_sql_fix_does_not_set_a_wal_limit_that_a_slot_already_exceed
         conn.execute(HOLD_A_SLOT, (database.name,))
         conn.execute("SELECT pg_logical_emit_message(true, 'wal', repeat('x', 2000000))")
         try:
-            done = paste(database, limit_wal(limit, "", on_standby=False))
+            done = paste(database, limit_wal(POSTGRES.server, limit, ""))
             assert (done.returncode == 0, "a slot keeps more" not in done.stderr) == (is_set, is_set)
             assert bool(conn.execute(written, (limit,)).fetchall()) is is_set
         finally:
