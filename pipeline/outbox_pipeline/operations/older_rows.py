@@ -7,7 +7,7 @@ when the connector began, so this applies to every missing row that no delivered
 from __future__ import annotations
 
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.reconciliation import Comparison, Outcome
+from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler
 from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.servers.postgres import outbox_shape
@@ -15,7 +15,11 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 
 
 def find(pipeline: Pipeline, comparison: Comparison) -> PositionSet:
-    """Return the numbers of such rows. Rows that the comparison has left out count as delivered."""
+    """Return the numbers of such rows.
+
+    Rows count as delivered if the comparison has left them out, or if the checkpoint saw them in a topic that
+    was deleted since.
+    """
     definition, state = pipeline.definition, comparison.session().state
     missing = comparison.numbers(Outcome.MISSING)
     if definition.ownership.our_connector or not missing:
@@ -29,4 +33,8 @@ def find(pipeline: Pipeline, comparison: Comparison) -> PositionSet:
         for table in (names.outbox, *([names.history] if "history" in state.present else [])):
             query = shape.statement("read_first_uncompared", table=names.qualified(table))
             firsts += [position for (position,) in pipeline.conn.execute(query, compared)]
+
+        with Reconciler(definition, store=False) as reconciler:
+            if once_delivered := reconciler.find_lost_with_topic():
+                firsts.append(once_delivered.first)
     return missing.up_to(min(firsts) - 1)
