@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -190,19 +191,25 @@ def test_consumer_ignores_records_of_an_aborted_kafka_transaction(bench: Bench) 
     bench.applied_once()
 
 
-def test_consumer_exits_with_a_clear_error_when_its_static_member_id_is_taken(bench: Bench) -> None:
+def test_one_of_two_consumers_with_the_same_static_member_id_exits_with_a_clear_error(bench: Bench) -> None:
+    """Kafka keeps the one that joined last. That is the old one if it rejoins before it learns of the new."""
     settings = {"group.id": f"{bench.topic}.g", "group.instance.id": "one", "heartbeat.interval.ms": 300}
     bench.send_many(10)
     old, new = bench.applying(kafka=settings), bench.applying(kafka=settings)
-    members = ExitStack()
-    members.enter_context(running(old))
-    until(lambda: old.counters.processed == 10)
-    with running(new):
+    with ThreadPoolExecutor() as threads, ExitStack() as stopping:
+        stopping.callback(old.stop)
+        stopping.callback(new.stop)
+        runs = [threads.submit(old.run)]
+        until(lambda: old.counters.processed == 10)
+        runs.append(threads.submit(new.run))
         bench.send_many(10)
-        until(lambda: old.counters.processed + new.counters.processed == 20)
-        until(lambda: not old.health().healthy, "the old member learns of it at its next heartbeat")
-    with pytest.raises(FencedConsumer, match="another process uses the same group"):
-        members.close()
+        until(lambda: any(run.done() for run in runs), "the end of one of them")
+        bench.send_many(10)
+        until(lambda: len(bench.effects()) == 30, "the work of the other one")
+
+    (error,) = filter(None, (run.exception() for run in runs))
+    assert isinstance(error, FencedConsumer)
+    assert "another process uses the same group" in str(error)
     bench.applied_once()
 
 
