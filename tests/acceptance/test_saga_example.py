@@ -96,11 +96,11 @@ def test_the_example_and_the_commands_of_the_guides_work(example: Example) -> No
     }
 
     test = pages.blocks(pages.read("how-to/testing").split("## End to end\n")[1])[0].text
-    (example.service.folder / "test_shop.py").write_text(test, "utf-8")
+    assert '"--settle", "60"' in test
+    # With a day to wait, the test only ends if the audit returns as soon as the event is handled.
+    (example.service.folder / "test_shop.py").write_text(test.replace('"60"', '"86400"'), "utf-8")
     with example.running():
-        began = time.monotonic()
         assert "1 passed" in example.service.run("pytest -q -p no:django")
-    assert time.monotonic() - began < 60, "audit has waited for all of --settle"
 
 
 def test_each_of_several_applications_has_its_own_processes_and_ports(example: Example) -> None:
