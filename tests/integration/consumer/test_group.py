@@ -206,6 +206,7 @@ def test_one_of_two_consumers_with_the_same_static_member_id_exits_with_a_clear_
         until(lambda: any(run.done() for run in runs), "the end of one of them")
         bench.send_many(10)
         until(lambda: len(bench.effects()) == 30, "the work of the other one")
+        assert not (old if runs[0].done() else new).health().healthy
 
     (error,) = filter(None, (run.exception() for run in runs))
     assert isinstance(error, FencedConsumer)
