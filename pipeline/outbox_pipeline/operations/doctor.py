@@ -50,7 +50,7 @@ from outbox_pipeline.relay import maintenance_rights
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
 from outbox_pipeline.servers.plan import ChangeKind, ObjectPlan, Plan, State
-from outbox_pipeline.servers.postgres import catalog, locks, providers, server_major, shard_layout, slots
+from outbox_pipeline.servers.postgres import catalog, locks, server_major, shard_layout, slots
 from outbox_pipeline.servers.postgres.positions import APPLY, PositionCode
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, for_standby
 from outbox_pipeline.servers.state import publisher
@@ -161,10 +161,10 @@ def examine(pipeline: Pipeline) -> Report:
     if plan.objects[0].kind == shard_layout.KIND:  # the live shards do not match the definition
         return Report(tuple(findings), ())
 
-    findings += server.findings(server.read(conn))
-    provider = providers.read(conn)
-    findings += message_rights.findings(message_rights.read(conn), provider)
-    findings += role_reach.findings(role_reach.read(conn, definition), definition, provider)
+    live = server.read(conn)
+    findings += server.findings(live)
+    findings += message_rights.findings(message_rights.read(conn), live.provider)
+    findings += role_reach.findings(role_reach.read(conn, definition), definition, live.provider)
     for shard in pipeline.shards:
         findings += _check_slot(conn, shard.definition)
     findings += _transport_findings(conn, definition)
