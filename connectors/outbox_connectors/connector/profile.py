@@ -19,6 +19,7 @@ from outbox_connectors.connector.record_format import (
     debezium_heartbeat_topic,
     format_properties,
     headers_of,
+    pattern,
     placement_of,
     router_alias,
 )
@@ -263,15 +264,6 @@ def _flag(value: bool) -> str:
 
 def _quoted(identifier: str) -> str:
     return '"' + identifier.replace('"', '""') + '"'
-
-
-def pattern(name: str) -> str:
-    """Return a Java regular expression that matches exactly this name.
-
-    Python's `re.escape` would also escape spaces and hyphens. That is avoided because the result goes into
-    the connector's configuration, which is compared as text and shown to users.
-    """
-    return re.sub(r"([\\^$.|?*+()\[\]{}])", r"\\\1", name)
 
 
 def _topic_creation(definition: Definition) -> dict[str, str]:

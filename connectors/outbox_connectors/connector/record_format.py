@@ -102,10 +102,19 @@ def adds_content_type(config: Mapping[str, str], alias: str) -> bool:
     )
 
 
+def pattern(name: str) -> str:
+    """Return a Java regular expression that matches exactly this name.
+
+    Python's `re.escape` would also escape spaces and hyphens. That is avoided because the result goes into
+    the connector's configuration, which is compared as text and shown to users.
+    """
+    return re.sub(r"([\\^$.|?*+()\[\]{}])", r"\\\1", name)
+
+
 def renames_heartbeats(config: Mapping[str, str], alias: str, definition: Definition) -> bool:
     """Return whether the transformation `alias` only moves the heartbeats to the definition's topic."""
-    pattern = re.escape(definition.heartbeat_table_topic).replace("\\-", "-")
-    wanted = {"type": REGEX_ROUTER, "regex": pattern, "replacement": definition.heartbeat_topic}
+    regex = pattern(definition.heartbeat_table_topic)
+    wanted = {"type": REGEX_ROUTER, "regex": regex, "replacement": definition.heartbeat_topic}
     prefix = f"transforms.{alias}."
     return {
         key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)

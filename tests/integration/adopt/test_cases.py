@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fixtures.existing_outbox import ExistingOutbox
-from outbox_connectors.connector.profile import pattern
+from outbox_connectors.connector.record_format import pattern
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.text.masking import holds_reference, without_secret

@@ -20,6 +20,7 @@ from outbox_connectors.connector.record_format import (
     JSON_CONVERTER,
     REGEX_ROUTER,
     TOPIC_MATCHES,
+    pattern,
 )
 from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.connector.versions import HAS_NO_DATA_MODE, PROVISIONING
@@ -146,7 +147,7 @@ def _capturing_heartbeats(config: Mapping[str, str], definition: Definition) -> 
     view, table = View(config), str(definition.heartbeat_table)
     found = {}
     if not passes_filters(config, table) and not view.get("table.exclude.list"):
-        found["table.include.list"] = ",".join((*view.names("table.include.list"), profile.pattern(table)))
+        found["table.include.list"] = ",".join((*view.names("table.include.list"), pattern(table)))
     if not view.option(view.routers[0], "predicate"):
         found |= _bypassing_router(view, [definition.heartbeat_table_topic])
     if found and (limit := view.number("guardrail.collections.max", 0)) > 0:
@@ -169,14 +170,14 @@ def _moving_heartbeats(config: Mapping[str, str], definition: Definition) -> dic
     return {
         "transforms": ",".join((*aliases, HEARTBEAT_ROUTER)),
         f"transforms.{HEARTBEAT_ROUTER}.type": REGEX_ROUTER,
-        f"transforms.{HEARTBEAT_ROUTER}.regex": profile.pattern(topic),
+        f"transforms.{HEARTBEAT_ROUTER}.regex": pattern(topic),
         f"transforms.{HEARTBEAT_ROUTER}.replacement": f"__outbox-heartbeat.{definition.pipeline}",
     }
 
 
 def _bypassing_router(view: View, topics: Sequence[str]) -> dict[str, str]:
     """Return the properties of a predicate that makes records for these topics bypass the router."""
-    excluded = "|".join(f"{profile.pattern(topic)}$" for topic in topics)
+    excluded = "|".join(f"{pattern(topic)}$" for topic in topics)
     return {
         "predicates": ",".join((*view.names("predicates"), _PREDICATE)),
         f"predicates.{_PREDICATE}.type": TOPIC_MATCHES,
@@ -259,7 +260,7 @@ def refuse_own_tables(survey: Survey, definition: Definition) -> None:
     )
     fails_on_heartbeats = captures_heartbeats and why_no_heartbeat(definition, config, topic_exists=True)
     if fails_on_heartbeats or any(_own_tables(survey)):
-        tables = ",".join(profile.pattern(str(table)) for table in survey.captured)
+        tables = ",".join(pattern(str(table)) for table in survey.captured)
         raise Refused(
             f"would capture the tables that outboxctl apply creates next to {survey.table_name}, and fail",
             where=f"connector {survey.connector.name}",
@@ -281,7 +282,7 @@ def _own_tables(survey: Survey) -> Iterator[Correction]:
     suffixes = [suffix for suffix in SUFFIXES if suffix not in ("default", "heartbeat")]
     if not any(passes_filters(view.config, f"{survey.table_name}_{suffix}") for suffix in suffixes):
         return
-    own = f"{profile.pattern(str(survey.table_name))}_({'|'.join(suffixes)})"
+    own = f"{pattern(str(survey.table_name))}_({'|'.join(suffixes)})"
     if "table.include.list" in survey.connector.stored:  # Debezium accepts only one of the two lists
         key, entries = (
             "table.include.list",
