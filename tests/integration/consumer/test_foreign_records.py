@@ -61,9 +61,9 @@ def traced(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def json_lines(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
+def json_lines(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> pytest.LogCaptureFixture:
     """Write every line as JSON too, as `consume --log-format json` does."""
-    caplog.handler.setFormatter(JsonLines())
+    monkeypatch.setattr(caplog.handler, "formatter", JsonLines())  # all tests share this handler
     caplog.set_level(logging.INFO)
     return caplog
 
