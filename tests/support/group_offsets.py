@@ -8,7 +8,6 @@ from contextlib import closing
 from confluent_kafka import OFFSET_END, Consumer, KafkaException, TopicPartition
 
 from outbox_connectors.definition import Kafka
-from outbox_connectors.errors import Unreachable
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
@@ -19,22 +18,6 @@ def ends(kafka: Kafka, topic: str) -> dict[int, int]:
     reader = OffsetReader(kafka, "tests")
     found = reader.read_offsets([(topic, number) for number in reader.read_partitions()[topic]], OFFSET_END)
     return {number: end for (_, number), end in found.items()}
-
-
-def await_leaders(kafka: Kafka, topic: str) -> None:
-    """Wait until the brokers serve every partition of a topic.
-
-    A restarted broker is listed as the leader of all its partitions at once, but takes them over one by one.
-    Until then it answers UNKNOWN_LEADER_EPOCH, which lasts several seconds if it has thousands of them.
-    """
-
-    def is_served() -> bool:
-        try:
-            return bool(ends(kafka, topic))
-        except (KafkaException, Unreachable):
-            return False
-
-    until(is_served, f"a leader for every partition of {topic}")
 
 
 def commit(kafka: Kafka, group: str, topic: str, offsets: Mapping[int, int]) -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from fixtures.stack import Database, Stack
-from support.group_offsets import await_leaders
 from support.ledger_pipeline import LedgerPipeline, Publisher, define_pipeline
 from support.outages import Fault, interrupt_service, survive
 from support.run_length import sized
@@ -44,6 +43,4 @@ def test_relayed_events_are_applied_exactly_once_across_kafka_broker_restarts(
 
         for pipeline in busy + quiet:
             print(pipeline.summary())
-            kafka = pipeline.pipeline.site.definition.kafka
-            await_leaders(kafka, kafka.topic_of("count"))  # nothing has needed those of a quiet pipeline yet
             pipeline.succeed("audit")
