@@ -314,3 +314,32 @@ def test_rows_from_before_an_adopted_connector_are_published_only_on_request(
     assert "2 rows up to position 2 may be older than the connector" in recovered.err
     assert "2 rows" in existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
     assert existing.run("--json", "recover", "--include-unknown", exits=None).document()["published"] == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("noticed", [True, False])
+def test_after_a_topic_was_deleted_recover_publishes_its_rows_but_not_older_ones(
+    existing: ExistingOutbox, noticed: bool
+) -> None:
+    old_rows = "INSERT INTO outboxevent VALUES (gen_random_uuid(), 'order', 'old', 'Placed');" * 2
+    setup = replace(DEBEZIUM_DEFAULT, create=f"{DEBEZIUM_DEFAULT.create}; {old_rows}")
+    existing.start(setup, {"snapshot.mode": "no_data"})
+    existing.adopt("--add-position")
+    existing.keep_rows()
+    existing.run("apply", "--no-wait")
+
+    def counted(outcome: str) -> int:
+        return existing.run("--json", "status", exits=None).document()["reconciliation"][outcome]
+
+    until(lambda: counted("delivered") == len(existing.written), "a checkpoint with the delivered rows")
+    admin = administrator({"bootstrap.servers": existing.database.server.kafka})
+    topic = f"{existing.name}.event.order"
+    admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)
+    until(lambda: topic not in admin.list_topics(timeout=PATIENCE_SECONDS).topics, "the topic's deletion")
+    existing.run("apply", "--no-wait")
+    if noticed:
+        until(lambda: counted("missing") == len(existing.written) + 2, "a checkpoint with the loss")
+
+    recovered = existing.run("--json", "recover", exits=ExitCode.CRITICAL)
+    assert recovered.document()["published"] == len(existing.written)
+    assert "2 rows up to position 2 may be older than the connector" in recovered.err
