@@ -7,7 +7,7 @@ when the connector began, so this applies to every missing row that no delivered
 from __future__ import annotations
 
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler
+from outbox_pipeline.reconciliation import Comparison, Outcome
 from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.servers.postgres import outbox_shape
@@ -25,7 +25,7 @@ def find(pipeline: Pipeline, comparison: Comparison) -> PositionSet:
     if definition.ownership.our_connector or not missing:
         return PositionSet()
 
-    delivered = comparison.numbers(Outcome.DELIVERED, Outcome.SUPERSEDED)
+    delivered = comparison.numbers(Outcome.DELIVERED, Outcome.SUPERSEDED) | comparison.lost_with_topic
     firsts = [delivered.first if delivered else MAX_BIGINT]
     if state.sequence is not None and firsts[0] > missing.first:  # otherwise the numbers are not positions
         shape, names = outbox_shape.read(pipeline.conn, definition.outbox), relay_names(definition)
@@ -33,8 +33,4 @@ def find(pipeline: Pipeline, comparison: Comparison) -> PositionSet:
         for table in (names.outbox, *([names.history] if "history" in state.present else [])):
             query = shape.statement("read_first_uncompared", table=names.qualified(table))
             firsts += [position for (position,) in pipeline.conn.execute(query, compared)]
-
-        with Reconciler(definition, store=False) as reconciler:
-            if once_delivered := reconciler.find_lost_with_topic():
-                firsts.append(once_delivered.first)
     return missing.up_to(min(firsts) - 1)

@@ -61,6 +61,7 @@ class Comparison:
     found: PositionSet  # the rows whose records are on Kafka now; without Kafka, those in the history
     # The rows that the stored checkpoint has found, and whose records have expired since.
     delivered_earlier: PositionSet
+    lost_with_topic: PositionSet  # the rows that it had found in a topic that was deleted since
     status: ReconciliationStatus
     duplicated: int  # records beyond the first of their row; counted only with `on_records`
     earliest: float | None  # when the oldest row occurred, in epoch seconds
@@ -660,6 +661,15 @@ class ComparisonRun:
 
         kept_since = kept_rows.kept_since(rows.state.trigger, self._stored.late_trigger)
         status = _read_status(checkpoint, rows, kept_since)
+        lost = self._stored.positions(Outcome.MISSING, reason=ReasonCode.TOPIC_DELETED)
         return Comparison(
-            rows, self._wanted, checkpoint, delivered, delivered_earlier, status, duplicated, self._earliest
+            rows,
+            self._wanted,
+            checkpoint,
+            delivered,
+            delivered_earlier,
+            lost,
+            status,
+            duplicated,
+            self._earliest,
         )

@@ -37,13 +37,7 @@ from outbox_pipeline.reconciliation.rows import (
     read_state,
     unreadable,
 )
-from outbox_pipeline.reconciliation.status import (
-    PUBLISHER,
-    OutboxRow,
-    Outcome,
-    ReasonCode,
-    ReconciliationStatus,
-)
+from outbox_pipeline.reconciliation.status import PUBLISHER, OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
@@ -313,14 +307,6 @@ class Reconciler:
             if Outcome.IN_FLIGHT in outcomes:
                 positions |= self._checkpoint.in_flight
             yield from rows.read_batches(positions)
-
-    def find_lost_with_topic(self) -> PositionSet:
-        """Return the positions of the rows that had been delivered to a topic before it was deleted."""
-        with self._connect_and_load():
-            groups = self._checkpoint.groups
-            return PositionSet.union(
-                one.positions for one in groups if one.reason is ReasonCode.TOPIC_DELETED
-            )
 
     def outcome_of(self, position: int) -> Outcome:
         """Return the outcome of the existing row at `position`, as of the last step."""
