@@ -26,7 +26,7 @@ from outbox_connectors.record import Json, JsonText, OutboxEvent, Record, Row
 _AGGREGATE_TYPE = re.compile(record.AGGREGATE_TYPE_PATTERN)
 # Python's json module prints the same blanks and escapes as jsonb. Only exponents differ: jsonb prints
 # numbers without them, which makes a number longer by less than _GROWTH characters; 5e-324 grows most.
-_EXPONENT = re.compile(r"\de[+-]")
+_EXPONENT = re.compile(r"e[+-](?<=\de.)")  # a pattern that starts with a letter is searched much faster
 _GROWTH: Final = 350
 _FAR: Final = 2  # a value is measured exactly only up to this multiple of its limit
 _LEAST_PER_MEMBER: Final = len("0, ")
@@ -228,19 +228,19 @@ def json_text(name: str, value: object, limit: int) -> str:
         if isinstance(value, JsonText):
             text = value.text
             _check_estimate(name, len(text) // _LONGEST_ESCAPE, limit)
-            printed = jsonb_text(value.text)
+            most_size = _check_foreign_json(name, text)
         else:
             _check_estimate(name, _least_size(value, _FAR * limit), limit)
-            text = printed = to_json(value)
+            text = to_json(value)
             _check_estimate(name, len(text), limit)
             check_round_trip(value, text)
+            most_size = len(_utf8(name, text)) + _GROWTH * len(_EXPONENT.findall(text))
 
-        size = len(_utf8(name, printed))
         if "\\u0000" in text and any("\0" in part for part in _strings(json.loads(text))):
             raise InvalidJson(f"{name} contains a NUL character, which PostgreSQL's jsonb cannot hold")
 
         # The exact size takes another parse, so it is computed only if an upper bound exceeds the limit.
-        if size + _GROWTH * len(_EXPONENT.findall(text)) > limit:
+        if most_size > limit:
             _check_size(name, len(jsonb_text(text).encode()), limit)
     except EventError:
         raise
@@ -258,6 +258,18 @@ def json_text(name: str, value: object, limit: int) -> str:
     except RecursionError:
         raise InvalidJson(f"{name} is not JSON: nested too deeply") from None
     return text
+
+
+def _check_foreign_json(name: str, text: str) -> int:
+    """Check JSON that another encoder has written, and return an upper bound for its size as jsonb."""
+    numbers: list[str] = []
+    tree = json.loads(text, parse_float=numbers.append, parse_int=numbers.append, parse_constant=_no_constant)
+    if "\\ud" in text or "\\uD" in text:  # it may be a lone surrogate
+        _utf8(name, _quoted(tree))
+
+    unusual = (number for number in numbers if "e" in number or "E" in number or len(number) > _MAX_SCALE)
+    blanks = text.count(",") + text.count(":")
+    return len(_utf8(name, text)) + blanks + sum(len(_number(Decimal(number))) for number in unusual)
 
 
 def _check_estimate(name: str, least_size: int, limit: int) -> None:

@@ -263,7 +263,7 @@ def _simple(hint: Any) -> _Convert | None:
 
 def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
     """Build the converter of a dataclass, and add it to `known`."""
-    fields: dict[str, _Convert] = {}
+    fields: list[tuple[str, type | None, _Convert]] = []  # with the type of a value that needs no conversion
     given = [field for field in dataclasses.fields(cls) if field.init]
     required = [
         member.name for member in given if member.default is member.default_factory is dataclasses.MISSING
@@ -275,9 +275,11 @@ def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
             if name not in value:
                 raise InvalidPayload(f"{path}.{name}: is missing")
 
-        members = {
-            name: member(value[name], f"{path}.{name}") for name, member in fields.items() if name in value
-        }
+        members = {}
+        for name, unconverted, member in fields:
+            if name in value:
+                one = value[name]
+                members[name] = one if type(one) is unconverted else member(one, f"{path}.{name}")
         try:
             return cls(**members)
         except (ValueError, TypeError, AssertionError) as error:  # of its __post_init__
@@ -293,7 +295,9 @@ def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
         ) from None
 
     for field in given:
-        fields[field.name] = _converter(hints[field.name], f"{cls.__name__}.{field.name}", known)
+        hint = hints[field.name]
+        unconverted = hint if hint in (str, int, bool, Decimal) else None
+        fields.append((field.name, unconverted, _converter(hint, f"{cls.__name__}.{field.name}", known)))
     return convert
 
 

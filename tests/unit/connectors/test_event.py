@@ -25,6 +25,7 @@ from outbox_connectors.event import (
     TooLarge,
     UnsafeAggregateType,
     encode,
+    json_text,
     jsonb_text,
     record_of,
     validate,
@@ -256,6 +257,22 @@ def test_payload_size_estimate_for_numbers_is_never_below_their_size_as_jsonb_te
 ) -> None:
     text = json.dumps(numbers)
     assert len(jsonb_text(text)) <= len(text) + 350 * len(re.findall(r"\de[+-]", text))
+
+
+@given(
+    st.recursive(
+        st.text(st.characters(min_codepoint=1, codec="utf-8")) | st.integers() | st.floats(-1e300, 1e300),
+        lambda inner: st.lists(inner) | st.dictionaries(st.text("ab,:"), inner),
+    ),
+    st.booleans(),
+)
+def test_the_size_limit_is_exact_for_json_text(value: Any, ensure_ascii: bool) -> None:
+    written = json.dumps(value, separators=(",", ":"), ensure_ascii=ensure_ascii).replace("e+", "E")
+    size = len(jsonb_text(written).encode())
+
+    assert json_text("payload", record.JsonText(written), size) == written
+    with pytest.raises(TooLarge):
+        json_text("payload", record.JsonText(written), size - 1)
 
 
 @pytest.mark.parametrize(("more", "fits"), [(0, True), (1, False)])
