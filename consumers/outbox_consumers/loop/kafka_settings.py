@@ -73,6 +73,7 @@ def defaults(batch_size: int) -> dict[str, Any]:
         "fetch.queue.backoff.ms": 10,
         "fetch.wait.max.ms": 100,
         "partition.assignment.strategy": "cooperative-sticky",
+        "heartbeat.interval.ms": 500,  # a member hears of a rebalance only in the answer to a heartbeat
         # If the broker fails right after a subscription, librdkafka 2.16 joins the group only at the next
         # refresh, by default five minutes later. The maximum age would shrink with this interval, so it
         # is set to its usual value.
@@ -113,7 +114,7 @@ def checked(
     if patterns or "topic.metadata.refresh.interval.ms" in given:
         del base["metadata.max.age.ms"]  # librdkafka then takes three refresh intervals
     if given.get("group.protocol") == "consumer":
-        del base["partition.assignment.strategy"]
+        base = {key: value for key, value in base.items() if key not in _CLASSIC_ONLY}
 
     fixed = {key: value for key, (value, _) in _FIXED.items()}
     wrapped = {key: logging_errors(key, given[key]) for key in _CALLBACKS if given.get(key)}

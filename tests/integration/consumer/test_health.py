@@ -127,7 +127,9 @@ def test_a_killed_consumer_worker_process_is_restarted_without_losing_events(
 
     def send_until_there_are(count: int) -> None:
         def reached() -> bool:
-            bench.send_many(6, keys=6)
+            for partition in range(bench.partitions):
+                bench.send({"n": 0}, key=str(partition), partition=partition)
+            bench.flush()
             return len(workers()) >= count
 
         until(reached)

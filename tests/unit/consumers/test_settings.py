@@ -29,6 +29,12 @@ def test_consumer_gets_safe_default_kafka_settings() -> None:
     assert (settings["queued.min.messages"], settings["fetch.queue.backoff.ms"]) == (1000, 10)
 
 
+def test_the_short_heartbeat_applies_only_if_the_user_and_the_broker_set_none() -> None:
+    assert complete()["heartbeat.interval.ms"] == 500
+    assert complete(heartbeat_interval_ms=3000)["heartbeat.interval.ms"] == 3000
+    assert "heartbeat.interval.ms" not in complete(group_protocol="consumer")
+
+
 def test_user_kafka_settings_override_the_defaults_except_auto_offset_reset() -> None:
     settings = complete(
         group_id="g", fetch_wait_max_ms=5, auto_offset_reset="earliest", enable_auto_commit=True
