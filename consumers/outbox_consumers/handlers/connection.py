@@ -23,13 +23,12 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, NoReturn, Protocol
 
 import psycopg
 from psycopg import pq
 from psycopg.adapt import AdaptersMap
-from psycopg.rows import tuple_row
 from psycopg.sql import Composable
 
 from outbox_consumers.errors import HandlerInterrupted, UsageError
@@ -46,13 +45,19 @@ _UNBOUND: Final = ContextVar("unbound", default=False)  # a new cursor must not 
 _SYNCED: Final = ContextVar("synced", default=False)  # the pipeline that is ending has sent its last Sync
 
 
-@contextmanager
-def _set(flag: ContextVar[bool]) -> Iterator[None]:
-    token = flag.set(True)
-    try:
-        yield
-    finally:
-        flag.reset(token)
+class _Set:
+    """Sets a flag for a `with` block. This is a class because `contextmanager` costs three times as much."""
+
+    __slots__ = ("_flag", "_token")
+
+    def __init__(self, flag: ContextVar[bool]) -> None:
+        self._flag = flag
+
+    def __enter__(self) -> None:
+        self._token = self._flag.set(True)
+
+    def __exit__(self, *_: object) -> None:
+        self._flag.reset(self._token)
 
 
 def require_psycopg_internals() -> None:
@@ -62,6 +67,8 @@ def require_psycopg_internals() -> None:
         missing |= {name for name in ("_prepared", "lock", "wait") if not hasattr(conn, name)}
     if not hasattr(psycopg.AsyncCursor, "_pgconn"):
         missing.add("_pgconn")
+    if not hasattr(psycopg.Pipeline(psycopg.Connection(_NOT_CONNECTED)), "result_queue"):
+        missing.add("result_queue")
 
     if missing:
         major, minor = SUPPORTED["psycopg"][1]
@@ -81,6 +88,10 @@ class ConnectionOwner(Protocol):
     @property
     def begun(self) -> bool:
         """Whether a statement has been sent."""
+
+    @property
+    def guarded(self) -> bool:
+        """Whether the guard cursor has been declared."""
 
     def pooled(self) -> psycopg.Connection[Any]:
         """Return the pooled connection on which the statements run.
@@ -178,18 +189,25 @@ class _GuardedConnection(SharingConnection):
         self.owner = owner
         self.users = 0  # statements and savepoint blocks that have not ended
         self._level: psycopg.IsolationLevel | None = None
+        self._begun_on: pq.abc.PGconn | None = None  # psycopg reads `pgconn` many times for each statement
 
     def __repr__(self) -> str:
-        with _set(_NOT_SENDING):
+        with _Set(_NOT_SENDING):
             return super().__repr__()
 
     @property
     def pgconn(self) -> pq.abc.PGconn:
         if _UNBOUND.get():
             return _NOT_CONNECTED
-        if not (self.owner.begun or _NOT_SENDING.get() or self.pooled is None):
+        if self._begun_on is not None:
+            return self._begun_on
+
+        if self.pooled is not None and not (self.owner.begun or _NOT_SENDING.get()):
             self._begin_blocking()
-        return super().pgconn
+        pgconn = super().pgconn
+        if self.pooled is not None and self.owner.guarded:
+            self._begun_on = pgconn
+        return pgconn
 
     @pgconn.setter
     def pgconn(self, value: pq.abc.PGconn) -> None:
@@ -230,6 +248,10 @@ class _GuardedConnection(SharingConnection):
     def remove_notice_handler(self, callback: Callable[[psycopg.errors.Diagnostic], None]) -> None:
         self.owner.notice_handlers.remove(callback)
 
+    def detach(self) -> None:
+        """Stop using the pooled connection, which goes back to the pool."""
+        self.pooled = self._begun_on = None
+
     def refuse(self, *arguments: Any, **options: Any) -> NoReturn:
         raise self.owner.ended_by_handler()
 
@@ -260,7 +282,7 @@ class _GuardedConnection(SharingConnection):
 def _inspect(cursor: Any, query: Any) -> str:
     """Return a statement's text. Raises an error if the statement would end the transaction."""
     if isinstance(query, Composable):
-        with _set(_NOT_SENDING):
+        with _Set(_NOT_SENDING):
             query = query.as_string(cursor)
     elif isinstance(query, bytes):
         query = query.decode(errors="replace")
@@ -298,8 +320,7 @@ class _Cursor(psycopg.Cursor[Any]):
             text = _inspect(self, query)
             if conn.owner.begun or not _fits_a_pipeline(text, params):
                 return super().execute(query, params, **options)
-            with conn.opening_pipeline():
-                return super().execute(query, params, **options)
+            return conn.open_with(partial(super().execute, query, params, **options))
 
     def executemany(self, *arguments: Any, **options: Any) -> None:
         conn = self.connection
@@ -313,7 +334,7 @@ def _traced_cursor(traced: Any) -> type:
 
     class TracedCursor(traced, _Cursor):  # type: ignore[misc]
         def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
-            with _set(_NOT_SENDING):  # the tracer may convert the statement to text
+            with _Set(_NOT_SENDING):  # the tracer may convert the statement to text
                 return super().execute(_decoded(query), *arguments, **options)
 
         def executemany(self, query: Any, *arguments: Any, **options: Any) -> None:
@@ -343,7 +364,7 @@ class _AsyncCursor(psycopg.AsyncCursor[Any]):
         # Beginning here keeps the guard independent of `wait`. SET and LOCK may precede the guard.
         if kind_of(_inspect(self, query)) is StatementKind.PLAIN:
             await self.connection.ensure_begun()
-        with _set(_NOT_SENDING):  # a tracer may convert the statement to text
+        with _Set(_NOT_SENDING):  # a tracer may convert the statement to text
             return await super().execute(_decoded(query), *arguments, **options)
 
     def executemany(self, *arguments: Any, **options: Any) -> Any:
@@ -405,9 +426,9 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
         super().__init__(owner)
         self.pooled = self._borrow
         self.cursor_factory = _Cursor if traced is None else _traced_cursor(traced)
-        # psycopg takes this lock for each statement. The cursor holds it for the whole `opening_pipeline`.
+        # psycopg takes this lock for each statement. The cursor holds it for the whole `open_with`.
         self.lock = threading.RLock()  # type: ignore[assignment]
-        self._opening = False  # `opening_pipeline` is running
+        self._opening = False  # `open_with` is running
 
     def _borrow(self) -> Any:
         """Return the pooled connection. It is borrowed only once, even by a multithreaded handler."""
@@ -430,9 +451,8 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
     def autocommit(self, value: bool) -> None:
         self.refuse()
 
-    @contextmanager
-    def opening_pipeline(self) -> Iterator[None]:
-        """Send BEGIN, the guard and the block's statement in one round trip, and wait for the results.
+    def open_with(self, execute: Callable[[], Any]) -> Any:
+        """Send BEGIN, the guard and the statement of `execute` in one round trip, and wait for the results.
 
         The server skips the statement if BEGIN or the guard has failed (libpq docs, Pipeline Mode).
         """
@@ -442,12 +462,12 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
 
             self._opening = True
             try:
-                super().set_autocommit(True)  # or psycopg would send another BEGIN, and wait for its result
-                with own_pipeline(self.pgconn), self.pipeline():
-                    cursor = psycopg.Cursor(self, row_factory=tuple_row)
-                    for statement in opening:
-                        cursor.execute(statement.encode(), prepare=False)
-                    yield
+                pgconn = self.pgconn
+                with own_pipeline(pgconn), self.pipeline() as pipeline:
+                    for statement in opening:  # a cursor would send each one separately
+                        pgconn.send_query_params(statement.encode(), None)
+                        pipeline.result_queue.append(None)
+                    return execute()
             finally:
                 self._opening = False
 
@@ -464,14 +484,14 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
             else:
                 pipeline.sync()
             finally:
-                ending.enter_context(_set(_SYNCED))
+                ending.enter_context(_Set(_SYNCED))
 
     def set_isolation_level(self, value: psycopg.IsolationLevel | None) -> None:
         self.isolation_level = value
 
     def cursor(self, *arguments: Any, **options: Any) -> Any:
         self.owner.require_running()
-        with _set(_NOT_SENDING):
+        with _Set(_NOT_SENDING):
             return super().cursor(*arguments, **options)
 
     def wait(self, *arguments: Any, **options: Any) -> Any:
@@ -522,7 +542,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         self.owner.require_running()
         ours = isinstance(self.cursor_factory, type) and issubclass(self.cursor_factory, _AsyncCursor)
         if name or not ours:  # such a cursor keeps its libpq connection
-            with _set(_NOT_SENDING):
+            with _Set(_NOT_SENDING):
                 return super().cursor(name, binary=binary, row_factory=row_factory, **options)
 
         # The cursor's constructor reads from the connection, which must not choose a pooled one yet. It gets
@@ -530,7 +550,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         # transaction of another event.
         self.pooled = self.owner.template
         try:
-            with _set(_UNBOUND):
+            with _Set(_UNBOUND):
                 cursor = self.cursor_factory(self, row_factory=row_factory)
         finally:
             self.pooled = self.owner.pooled
@@ -585,7 +605,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
                 else:
                     await pipeline.sync()
                 finally:
-                    ending.enter_context(_set(_SYNCED))
+                    ending.enter_context(_Set(_SYNCED))
 
 
 async def send(pgconn: pq.abc.PGconn, statements: Script, *, asynchronous: bool) -> str:

@@ -128,10 +128,10 @@ class PsycopgTransaction(HandlerTransaction):
     @property
     def begun(self) -> bool:
         """Whether BEGIN was sent, or the server reports an open transaction."""
-        pooled = self._pooled  # another thread of the handler may ask
-        if self._state is _State.BORROWED and pooled is not None:
+        pooled, state = self._pooled, self._state  # another thread of the handler may ask
+        if state is _State.BORROWED and pooled is not None:
             return pooled.pgconn.transaction_status not in (Status.IDLE, Status.UNKNOWN)
-        return self._borrowed
+        return state is not _State.UNCONNECTED
 
     @property
     def guarded(self) -> bool:
@@ -417,7 +417,8 @@ class PsycopgTransaction(HandlerTransaction):
 
     def awaited_connection(self) -> psycopg.Connection[Any] | None:
         # A handler that streams a result has an unfinished statement also while it does something else.
-        is_elsewhere = self._running and self._handler_conn is not None and not self._handler_conn.users
+        conn = self._handler_conn
+        is_elsewhere = self._running and conn is not None and not conn.users
         return self._pooled if self._borrowed and not is_elsewhere else None
 
     def held_connection(self) -> object:
@@ -430,7 +431,8 @@ class PsycopgTransaction(HandlerTransaction):
         finally:
             self._give_back()
             if self._handler_conn is not None:
-                self._handler_conn.pooled = None
+                self._handler_conn.detach()
+                self._handler_conn = None  # it refers to this object, and collecting cycles is slow
 
     async def _roll_back(self) -> None:
         """Roll back, and close the connection if that fails.

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.slow
 RENAMED: Final = {
     "_pgconn": ("*cursor*.py", r"\b_pgconn\b"),
     "_prepared": ("*.py", r"(?<=\.)_prepared\b"),
+    "result_queue": ("*.py", r"\bresult_queue\b"),
     "lock": ("*.py", r"(?<=\.)lock\b"),
     "wait": (
         "*.py",
