@@ -247,6 +247,32 @@ def test_sqlalchemy_session_of_a_handler_leaks_no_settings_and_is_unusable_after
     assert outcomes(bench) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.parametrize("undone_by", ["rollback", "savepoint"])
+def test_undoing_the_writes_for_one_event_of_a_batch_keeps_those_for_the_others(
+    bench: Bench, undone_by: str
+) -> None:
+    bench.run(TABLES)
+    engine = create_engine("postgresql+psycopg://", connect_args=conninfo_to_dict(bench.dsn))
+    app = app_of(bench, sessionmaker(engine))
+
+    @app.batch_handler("Placed")
+    def placed(session: Session, batch: list[Event]) -> None:
+        for event in batch:
+            undoable = session if undone_by == "rollback" else session.begin_nested()
+            sqlalchemy_handlers.write(session, event)
+            if event.data["n"] == 9:
+                undoable.rollback()
+
+    bench.send_many(20)
+    try:
+        with running(app):
+            until(lambda: app.counters.processed == 20)
+    finally:
+        engine.dispose()
+    assert outcomes(bench) == [n for n in range(20) if n != 9]
+    assert bool(app.counters.isolated_events) == (undone_by == "rollback")
+
+
 @pytest.mark.parametrize("emptied_by", ["after_rollback", "after_transaction_end"])
 @pytest.mark.parametrize("steps", ["a C", "a C b", "a C b R c", "a C a C R", "a R b C c R"])
 def test_after_commit_listeners_flush_queued_work_as_in_a_plain_sqlalchemy_session(

@@ -361,9 +361,6 @@ def test_a_handler_can_read_but_not_write_through_a_second_sqlalchemy_engine(
 
         (error,) = consume(bench, orm, placed)
 
-    if other == "isolation level" and Version(sqlalchemy.__version__) < Version("2.0.38"):
-        assert "pip install 'SQLAlchemy>=2.0.38'" in error
-        return
     assert read == [target.name]
     assert "writes to another engine" in error
     assert invoices(target.conninfo) == {"public": [], "acme": [], "zenith": []}

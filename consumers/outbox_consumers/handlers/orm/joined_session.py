@@ -56,6 +56,9 @@ class SessionOwner(Protocol):
     def note_session_end(self) -> None:
         """Called when the session's own transaction has ended through `commit`, `rollback` or `close`."""
 
+    def note_rollback(self) -> None:
+        """Called when the session's own transaction has been rolled back. In a batch, the attempt fails."""
+
     def note_close(self) -> None:
         """Called before the handler closes the session. Uncommitted changes make the attempt fail."""
 
@@ -239,6 +242,12 @@ def _note_deleted(session: JoinedSession, instance: object) -> None:
     if session.outbox_deleted is None:
         session.outbox_deleted = []
     session.outbox_deleted.append(instance)
+
+
+@event.listens_for(JoinedSession, "after_soft_rollback")
+def _note_rollback(session: JoinedSession, transaction: SessionTransaction) -> None:
+    if transaction.parent is None and hasattr(session, "outbox_owner"):
+        session.outbox_owner.note_rollback()
 
 
 @event.listens_for(JoinedSession, "after_transaction_end")

@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 from psycopg.pq import TransactionStatus as Status
 from sqlalchemy import Connection, Engine, event, util
 from sqlalchemy.engine.default import DefaultDialect
-from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
+from sqlalchemy.exc import SQLAlchemyError
 
 from outbox_connectors.shared.clients.drivers import UserTransaction, join_transaction, sqlstate_of
 from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
@@ -47,6 +47,8 @@ T = TypeVar("T")
 
 # Awaits a coroutine in the synchronous code behind an AsyncSession. SQLAlchemy 2.1 has renamed it.
 await_in_session: Final = getattr(util, "await_", None) or util.await_only
+
+_statement_listeners: Final[dict[Connection, Callable[..., None]]] = {}
 
 
 class SessionSource(Protocol):
@@ -95,8 +97,10 @@ class SqlalchemyTransaction(OrmTransaction):
         self._session.outbox_owner = self
         self._scope = ExitStack()
         self._connection: Any = None
+        self._listened_to: list[Connection] = []
         self._outermost: Any = None  # the Connection's transaction, or a savepoint in that of a test
         self._running = False  # the handler, or the last flush of its session
+        self._has_several_events = False
         self._joined = False  # by the session's present transaction
         self._holds_work = False  # that the session's rollback must not undo
         self._wrote = False  # in the session's present transaction
@@ -105,6 +109,7 @@ class SqlalchemyTransaction(OrmTransaction):
         self._beginning = False  # a task is getting the connection ready
         self._abandoned = False  # the state of the connection is unknown
         self._lost = False  # the connection, before the session's last rollback
+        self._closed = False
 
     @property
     def sqlalchemy_connection(self) -> Any:
@@ -147,7 +152,11 @@ class SqlalchemyTransaction(OrmTransaction):
             return
         if connection.dialect.name == "postgresql":
             connection.exec_driver_sql("SET TRANSACTION READ ONLY")
-        _listen_to_statements(connection, self._refuse_write)
+        self._listen(connection, self._refuse_write)
+
+    def _listen(self, connection: Connection, listener: Callable[..., None]) -> None:
+        _statement_listeners[connection] = listener
+        self._listened_to.append(connection)
 
     def _refuse_write(self, connection: Connection, cursor: object, statement: str, *_: object) -> None:
         if not (self._running and writes(statement)):
@@ -181,6 +190,14 @@ class SqlalchemyTransaction(OrmTransaction):
                 self._guarded = False
         self._joined = self._wrote = False
         self.schema_maps.reset()
+
+    def note_rollback(self) -> None:
+        """Fail a batch whose handler rolls back, because that may discard the writes for its other events."""
+        if self._running and self._has_several_events:
+            self.refusal = self.refusal or TransactionEndedByHandler(
+                "a batch handler rolled its session back, which may discard the writes for other events",
+                remedy=f"use `{self.savepoint_advice}` to undo the writes for one event",
+            )
 
     def note_close(self) -> None:
         """Fail the attempt if the handler closes its session with uncommitted changes.
@@ -253,6 +270,7 @@ class SqlalchemyTransaction(OrmTransaction):
     async def _call(self, route: Route, events: Sequence[Event]) -> None:
         self._scope.enter_context(self._sessions.scope_of(self._given))
         self._holds_work = self.begun
+        self._has_several_events = len(events) > 1
         self._running = self._given_out = True
 
         try:
@@ -368,7 +386,7 @@ class SqlalchemyTransaction(OrmTransaction):
         """
         if self._connection is None:
             self._connection = self._source if isinstance(self._source, Connection) else self._check_out()
-            _listen_to_statements(self._connection, self._before_statement)
+            self._listen(self._connection, self._before_statement)
             self._adapter = join_transaction(self._connection, "sessions=", allow_autocommit=True)
             if self._adapter.autocommit:
                 raise UsageError(
@@ -484,6 +502,9 @@ class SqlalchemyTransaction(OrmTransaction):
 
     async def close(self) -> None:
         """Roll back and release the connection. If the application overrides `close`, call that first."""
+        if self._closed:
+            return
+
         with self._scope:
             try:
                 if self._given_out and self._overrides("close"):
@@ -498,9 +519,15 @@ class SqlalchemyTransaction(OrmTransaction):
                     if self._request is not None:
                         self._limit.give_back(self._request)
 
+        self._closed = True
+        del self._given, self._session  # they refer to this object, and collecting cycles is slow
+
     def _close(self) -> None:
         with suppress(Exception):  # it fails if a task of the handler still uses the session
             self._session.close_for_good()
+
+        while self._listened_to:
+            _statement_listeners.pop(self._listened_to.pop(), None)
 
         connection = self._connection
         self._connection = None
@@ -508,8 +535,6 @@ class SqlalchemyTransaction(OrmTransaction):
             return
         if self._in_test:
             self.schema_maps.reset()
-            with suppress(InvalidRequestError):  # it was not added
-                event.remove(connection, "before_cursor_execute", self._before_statement)
             self._roll_back_savepoint(connection)
             return
 
@@ -539,14 +564,11 @@ class SqlalchemyTransaction(OrmTransaction):
             raise OuterTransactionLost from error
 
 
-def _listen_to_statements(connection: Connection, listener: Callable[..., None]) -> None:
-    try:
-        event.listen(connection, "before_cursor_execute", listener)
-    except InvalidRequestError:  # "No such event", from a bug that SQLAlchemy 2.0.38 has fixed
-        raise UsageError(
-            "this release of SQLAlchemy cannot run handlers on an engine from execution_options()",
-            remedy="pip install 'SQLAlchemy>=2.0.38'",
-        ) from None
+@event.listens_for(Engine, "before_cursor_execute")
+def _call_statement_listener(connection: Connection, *arguments: Any) -> None:
+    """One listener serves all connections, because adding one to each would slow every event down."""
+    if listener := _statement_listeners.get(connection):
+        listener(connection, *arguments)
 
 
 def _execute(pooled: Any, text: str) -> None:
