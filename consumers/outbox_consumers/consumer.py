@@ -6,6 +6,7 @@ import logging
 import uuid
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -48,6 +49,7 @@ from outbox_consumers.handlers.routes import (
     Route,
     Routes,
     U,
+    refuse_names_of_annotated_classes,
     type_name,
 )
 from outbox_consumers.handlers.settings import Policies, Timeouts, stall_limit
@@ -279,31 +281,43 @@ class Consumer:
 
     def batch_handler(
         self,
-        event_type: str | type,
+        event_type: str | type | Sequence[str | type],
         *,
         max_size: int = 1000,
         on_failure: OnFailure = "block",
         version: PayloadVersion = None,
         distinct_from: Collection[str] = (),
     ) -> Callable[[B], B]:
-        """Register a function `(conn, events)` that gets several events of a type in one call.
+        """Register a function `(conn, events)` that gets several events in one call.
 
         The events share one transaction and its locks. Batching is many times faster if the function writes
         all events with one statement. If the function raises any exception, including `Skip`, its writes are
         rolled back and the events are retried one at a time.
 
+        :param event_type: One type, or a list of types. The function gets the events of all these types in
+            one list, in their order. The options apply to each type.
         :param max_size: The maximum number of events.
 
         See `handler` for other parameters.
         """
-        name = type_name(event_type)
+        is_list = isinstance(event_type, list | tuple)
+        declared: Any = event_type if is_list else [event_type]
+        names = [type_name(one) for one in declared]
+        if not names:
+            raise UsageError("batch_handler() was given an empty list", remedy="list at least one event type")
+        if len(set(names)) < len(names):
+            raise UsageError("batch_handler() was given an event type twice", remedy="list each type once")
 
         def register(function: B) -> B:
             if max_size < 1:
                 raise UsageError(f"max_size={max_size}: must be at least 1")
             check_handler(self._orm, function)
-            route = Route(name, function, max_size, on_failure, version, distinct_from=distinct_from)
-            self._routes.add(route, event_type)
+
+            first = Route(names[0], function, max_size, on_failure, version, distinct_from=distinct_from)
+            for name, one in zip(names, declared, strict=True):
+                self._routes.add(replace(first, event_type=name), one)
+            if len(names) > 1:
+                refuse_names_of_annotated_classes(function, declared)
             return function
 
         return register

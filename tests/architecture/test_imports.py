@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from outbox_pipeline.cli import COMMANDS
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -54,6 +56,25 @@ def test_importing_consumers_or_the_webhooks_cli_does_not_load_aiohttp() -> None
 def test_cli_help_does_not_import_heavy_dependencies() -> None:
     loaded = loaded_by("from outbox_pipeline.cli import cli; cli.main(['--help'], standalone_mode=False)")
     assert loaded & {"psycopg", "requests", "yaml", "rich", "confluent_kafka"} == set()
+
+
+PROVISIONING = {"requests", "yaml"}
+WATCHING, METRICS = {"rich"}, {"prometheus_client"}
+# By module of `cli`, the heavy libraries that it loads besides psycopg and confluent-kafka.
+LIBRARIES = {
+    **dict.fromkeys(("about", "alerts", "dead_letters", "definition_file", "events"), frozenset()),
+    **dict.fromkeys(("consume", "deployment", "inbox", "rewind", "webhooks"), METRICS),
+    **dict.fromkeys(("adopt", "provision", "retained_rows"), PROVISIONING),
+    **dict.fromkeys(("audit", "cutover", "recovery", "relay", "trace"), PROVISIONING | METRICS),
+    **dict.fromkeys(("checks", "connectors", "status"), PROVISIONING | WATCHING),
+    "watch": PROVISIONING | WATCHING | METRICS,
+}
+
+
+@pytest.mark.parametrize("module", sorted({target.partition(":")[0] for target, _ in COMMANDS.values()}))
+def test_a_command_loads_only_the_libraries_listed_for_it(module: str) -> None:
+    heavy = {*PROVISIONING, *WATCHING, *METRICS, "aiohttp", "pika", "sqlalchemy", "django"}
+    assert loaded_by(f"import outbox_pipeline.cli.{module}") & heavy == LIBRARIES[module]
 
 
 @pytest.mark.slow

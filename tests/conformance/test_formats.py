@@ -9,6 +9,7 @@ import json
 import random
 import re
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 import pytest
@@ -112,7 +113,9 @@ def test_relay_and_debezium_write_identical_kafka_records_for_every_supported_en
     topic = re.compile(kafka.topic_of("order"))
 
     def read(reader: Reader) -> list[Arrival]:
-        found = read_arrivals(reader, topic, limit=len(rows), timeout_seconds=PATIENCE_SECONDS)
+        found = chain.from_iterable(
+            read_arrivals(reader, topic, limit=len(rows), timeout_seconds=PATIENCE_SECONDS)
+        )
         ordered = zip(rows, sorted(found, key=lambda one: int(one.header("id") or "")), strict=True)
         return [_comparable(one, timed="timestamp" in record and row["n"] != 3) for row, one in ordered]
 

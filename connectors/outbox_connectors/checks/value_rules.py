@@ -7,7 +7,6 @@ drops the findings that list such a property in `assumes`.
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -29,6 +28,7 @@ from outbox_connectors.definition import Connect
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
+from outbox_connectors.shared.clients.local_host import is_local
 from outbox_connectors.shared.text.masking import is_literal_secret
 
 
@@ -508,11 +508,3 @@ def plain_http_findings(connect: Connect) -> Iterator[Finding]:
         cause = f"the {secret} of connect.auth is sent to {url.hostname} without encryption"
         remedy = "enable an HTTPS listener on the worker, and set connect.url to its https:// address"
         yield mistake("plain_http_login", W, cause, remedy, "RFC 7617, RFC 6750")
-
-
-def is_local(host: str) -> bool:
-    """Return whether a host is this machine."""
-    try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return host.lower() == "localhost" or host.startswith(("/", "@"))  # the latter are Unix sockets

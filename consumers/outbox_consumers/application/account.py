@@ -50,7 +50,10 @@ class EventState(StrEnum):
 
     @property
     def is_settled(self) -> bool:
-        return self in (EventState.APPLIED, EventState.PASSED_OVER, EventState.DISCARDED)
+        return self in _SETTLED
+
+
+_SETTLED: Final = frozenset({EventState.APPLIED, EventState.PASSED_OVER, EventState.DISCARDED})
 
 
 class StateReason(StrEnum):
@@ -392,9 +395,11 @@ def read_entries(
     }
     rows = cursor_of(conn).execute(sql.of(table)["account_read"], values, prepare=False, binary=True)
 
+    reasons = {reason.value: reason for reason in StateReason}
     entries: dict[bytes, list[InboxEntry]] = {}
-    for packed_id, consumer, reason, *details in rows.fetchall():
-        entries.setdefault(packed_id, []).append(InboxEntry(consumer, StateReason(reason), *details))
+    for packed_id, consumer, reason, since, at, attempts, error in rows.fetchall():
+        entry = InboxEntry(consumer, reasons[reason], since, at, attempts, error)
+        entries.setdefault(packed_id, []).append(entry)
     return entries
 
 

@@ -38,7 +38,7 @@ from outbox_consumers.failures.administration import cursor_after
 from outbox_consumers.failures.dead_letter import DeadLetterFilter, describe
 from outbox_consumers.handlers.redaction import redacted_text
 from outbox_consumers.handlers.routes import NO_HANDLER, Route, Routes
-from outbox_consumers.loop.consumer_topics import open_consumer_topics
+from outbox_consumers.loop.consumer_topics import ConsumerTopics, OnProgress, open_consumer_topics
 from outbox_consumers.loop.event_reader import RecordBatch
 from outbox_consumers.loop.offsets import REQUEST_SECONDS
 from outbox_consumers.loop.position import Partition
@@ -103,7 +103,11 @@ class Rehearsal:
 
 
 def rehearse(
-    app: Application, conn: psycopg.Connection[Any] | None, last: int, in_pipeline: Callable[[str], bool]
+    app: Application,
+    conn: psycopg.Connection[Any] | None,
+    last: int,
+    in_pipeline: Callable[[str], bool],
+    on_progress: OnProgress,
 ) -> Rehearsal:
     """Predict how `app` would handle its dead letters and the latest `last` records of each topic.
 
@@ -128,7 +132,8 @@ def rehearse(
             rehearsal.add(_predict_dead_letter(app, event, row["error"]), event.message)
     receiver = receiver_of(app)
     if receiver is not None:
-        _rehearse_records(app, receiver, last, dead_ids, rehearsal)
+        with open_topics(receiver, on_progress) as topics:
+            _rehearse_records(app, receiver, topics, last, dead_ids, rehearsal)
         _search_other_topics(receiver, last, in_pipeline, rehearsal)
     return rehearsal
 
@@ -169,21 +174,25 @@ def last_offsets(offsets: Mapping[Partition, range], count: int) -> dict[Partiti
 
 
 def _rehearse_records(
-    app: Consumer | DurableInbox, receiver: Consumer, last: int, dead_ids: set[bytes], rehearsal: Rehearsal
+    app: Consumer | DurableInbox,
+    receiver: Consumer,
+    topics: ConsumerTopics,
+    last: int,
+    dead_ids: set[bytes],
+    rehearsal: Rehearsal,
 ) -> None:
-    with open_topics(receiver) as topics:
-        rehearsal.truncated_topics = find_truncated(topics.listing, topics.offsets)
-        reader = event_reader(receiver, topics)
-        for records in topics.read(last_offsets(topics.offsets, last)):
-            rehearsal.records += len(records)
-            try:
-                batch = reader.read(records)
-            except UntypedRecords as error:
-                rehearsal.add(Prediction(Forecast.STOPS, "", str(error)), records[0])
-                return
-            for record, prediction in _predict_batch(app, batch, dead_ids):
-                rehearsal.records_by_type[prediction.event_type] += 1
-                rehearsal.add(prediction, record)
+    rehearsal.truncated_topics = find_truncated(topics.listing, topics.offsets)
+    reader = event_reader(receiver, topics)
+    for records in topics.read(last_offsets(topics.offsets, last)):
+        rehearsal.records += len(records)
+        try:
+            batch = reader.read(records)
+        except UntypedRecords as error:
+            rehearsal.add(Prediction(Forecast.STOPS, "", str(error)), records[0])
+            return
+        for record, prediction in _predict_batch(app, batch, dead_ids):
+            rehearsal.records_by_type[prediction.event_type] += 1
+            rehearsal.add(prediction, record)
 
 
 def _search_other_topics(

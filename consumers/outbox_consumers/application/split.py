@@ -28,7 +28,7 @@ from outbox_consumers.application.topics import event_reader, group_of, open_top
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import MissingTopic
 from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
-from outbox_consumers.loop.consumer_topics import open_consumer_topics
+from outbox_consumers.loop.consumer_topics import OnProgress, open_consumer_topics
 from outbox_consumers.loop.event_reader import decoder_error
 from outbox_consumers.loop.handled_events import describe_events, find_defined
 from outbox_consumers.loop.offsets import starts_in
@@ -97,7 +97,7 @@ def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str
     )
 
 
-def split(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
+def split(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan, on_progress: OnProgress) -> None:
     """Execute a split and commit. See `rename.taking_over`."""
     receiver = _receiver_to_split(app)
     statements = sql.of(app.table)
@@ -114,7 +114,7 @@ def split(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> 
         values = {
             **rename.name_parameters(app, plan.former_name),
             **rename.select_rows(conn, plan.taken_over, plan.own_groups),
-            "others": PackedIds.of(_find_other_ids(receiver, conn, plan)),
+            "others": PackedIds.of(_find_other_ids(receiver, conn, plan, on_progress)),
         }
         cursor_of(conn).execute(statements["rename_drop_repeated"], values)
         for step in ("rename_sort_again", "rename_split_rows", "rename_split_claims", "rename_copy_window"):
@@ -155,7 +155,9 @@ def _nothing_to_take_over(name: str, former_name: str, *, has_handled: bool) -> 
     )
 
 
-def _find_other_ids(receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan) -> list[bytes]:
+def _find_other_ids(
+    receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan, on_progress: OnProgress
+) -> list[bytes]:
     """Read the former name's topics, and return the ids of its events that are not taken over.
 
     Copies of these ids would make the consumer's other handlers skip events, also after a later rewind.
@@ -165,7 +167,10 @@ def _find_other_ids(receiver: Consumer, conn: psycopg.Connection[Any], plan: Ren
     ids: set[bytes] = set()
     for topic in sorted({topic for group in plan.former_groups for topic in group.starts}):
         moved = {event_type.encode() for its_topic, event_type in plan.taken_over if its_topic == topic}
-        with suppress(AccessDenied, MissingTopic), open_consumer_topics(settings, [topic]) as topics:
+        with (
+            suppress(AccessDenied, MissingTopic),
+            open_consumer_topics(settings, [topic], on_progress) as topics,
+        ):
             reader = event_reader(receiver, topics)
             for records in topics.read(topics.offsets):
                 events = [reader.identify(record) for record in records]

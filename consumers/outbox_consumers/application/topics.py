@@ -10,15 +10,17 @@ from outbox_consumers.application import Application
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import describe
-from outbox_consumers.loop.consumer_topics import ConsumerTopics, open_consumer_topics
+from outbox_consumers.loop.consumer_topics import ConsumerTopics, OnProgress, open_consumer_topics
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.skipped_types import MAX_NAME_BYTES
 
 
-def open_topics(consumer: Consumer) -> AbstractContextManager[ConsumerTopics]:
+def open_topics(
+    consumer: Consumer, on_progress: OnProgress | None = None
+) -> AbstractContextManager[ConsumerTopics]:
     """Connect with the consumer's Kafka settings. May raise Unreachable, AccessDenied or MissingTopic."""
-    return open_consumer_topics(consumer._settings, consumer.topics)
+    return open_consumer_topics(consumer._settings, consumer.topics, on_progress)
 
 
 def receiver_of(app: Application) -> Consumer | None:

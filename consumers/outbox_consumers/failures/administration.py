@@ -62,7 +62,11 @@ def read_whole(
 
 
 def retry(
-    conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str, rate: float = 0
+    conn: psycopg.Connection[Any],
+    entries: Sequence[dict[str, Any]],
+    table: str,
+    rate: float = 0,
+    earlier: int = 0,
 ) -> list[dict[str, Any]]:
     """Queue the dead letters and dead jobs in `entries` for another attempt. Returns those still there.
 
@@ -72,8 +76,11 @@ def retry(
     A dead letter is moved to the job table as a parked event. The attempts are counted from zero again.
 
     `rate` is the number of entries to release to consumers per second, or 0 for no limit.
+    `earlier` is the number of entries that this transaction has already queued, which are released first.
     """
-    changed = {kind: dead_letter.retry(conn, one, table, rate, kind) for kind, one in _positions(entries)}
+    changed = {
+        kind: dead_letter.retry(conn, one, table, rate, kind, earlier) for kind, one in _positions(entries)
+    }
     return [entry for entry in entries if entry["position"] in changed[entry["kind"]]]
 
 

@@ -385,7 +385,12 @@ def _as_start_of_id(text: str | None) -> str | None:
 
 
 def retry(
-    conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float = 0, kind: str = EVENT
+    conn: psycopg.Connection[Any],
+    positions: Sequence[int],
+    table: str,
+    rate: float = 0,
+    kind: str = EVENT,
+    earlier: int = 0,
 ) -> set[int]:
     """Queue dead letters for another attempt, and return the positions of those that still were. No commit.
 
@@ -397,7 +402,7 @@ def retry(
     The event ids stay in the inbox, so a redelivery from Kafka is still skipped as a duplicate.
     """
     statement = sql.of(table)["retry_dead_letters" if kind == EVENT else "durable_retry_dead"]
-    values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
+    values = {"positions": list(positions), "interval": 1 / rate if rate else 0, "earlier": earlier}
     rows = cursor_of(conn).execute(statement, values | {"shift": RETRY_SHIFT, "suffix": sql.PARKED_SUFFIX})
     return {position for (position,) in rows}
 

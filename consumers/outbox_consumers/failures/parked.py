@@ -14,14 +14,16 @@ import json
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any, Final, cast
 from uuid import UUID
 
 import psycopg
 from psycopg.rows import dict_row
+from psycopg.sql import SQL, Literal
 from psycopg.types.json import Jsonb
 
-from outbox_connectors.shared.clients.drivers import Rows, Steps
+from outbox_connectors.shared.clients.drivers import Rows, Steps, sqlstate_of
 from outbox_connectors.shared.text.formatting import count
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_consumers import sql
@@ -40,13 +42,14 @@ from outbox_consumers.handlers.routes import REJECT_STALE
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import Statements, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues, queue_of
-from outbox_consumers.processes.health import ParkedCount
+from outbox_consumers.processes.counters import ParkedCount
 from outbox_consumers.records.mapped_event import MappedEvent, read_event
 from outbox_consumers.records.record_layout import RecordLayout
 
 GIVEN_BACK_SECONDS: Final = 1.0  # until an event is due again if its attempt has ended without a result
 LEASE_MARGIN_SECONDS: Final = 10.0  # beyond a handler's time limit, to record its failure
 LONGEST_ATTEMPT_SECONDS: Final = 3600.0  # assumed if handlers have no time limit
+_NO_SETTING: Final = "the parked event is superseded"  # reading a setting with this name fails
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,12 +63,27 @@ class ParkedEvent:
     crashes: int
     event: Event
     history: FailureHistory
+    queue: bytes | None
     was_incompatible: bool = False  # the code of its last attempt could not read it
 
     @property
     def letter(self) -> int | None:
         """The event's former position in the dead letter table, if it is a retried dead letter."""
         return self.position + RETRY_SHIFT if self.position < 0 else None
+
+
+def queue_to_wait_in(event: Event) -> bytes | None:
+    """Return the queue in which an event waits if its key has parked events, or None if it never waits.
+
+    An event that the `stale` policy rejects must become a dead letter, whereas parking it would eventually
+    pass it to its handler.
+    """
+    return None if event._route is REJECT_STALE else queue_of(event)
+
+
+def is_superseded(error: BaseException) -> bool:
+    """Return whether `Parked.remove_statement` has failed because its event must not be handled now."""
+    return sqlstate_of(error) == psycopg.errors.UndefinedObject.sqlstate and _NO_SETTING in str(error)
 
 
 class Parked:
@@ -87,14 +105,14 @@ class Parked:
         self._layout = layout
         self._queues = KeyQueues(self._name, table)
         self._sql = sql.of(table)
+        remove = SQL(sql.get("parked_remove")).format(**sql.tables(table))
+        self._remove_or_fail = sql.compose(
+            "parked_remove_or_fail", table, remove=remove, failure=Literal(_NO_SETTING)
+        ).decode()
 
     def find_waiting(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
-        """Return the events that have to be parked because their key has parked events.
-
-        Events that the `stale` policy rejects are never included. They must become dead letters, whereas
-        parking them would eventually pass them to their handler.
-        """
-        queues = [None if event._route is REJECT_STALE else queue_of(event) for event in events]
+        """Return the events that have to be parked because their key has parked events."""
+        queues = [queue_to_wait_in(event) for event in events]
         held = {queue for (queue,) in self._run(statements, "parked_find_queues", queues=list(set(queues)))}
         return [event for event, queue in zip(events, queues, strict=True) if queue in held]
 
@@ -120,30 +138,32 @@ class Parked:
         values["headers"] = json.dumps(cast(Jsonb, values["headers"]).obj)
         transaction.execute(self._sql["parked_add"], values, prepare=True)
 
-    def take(self, conn: psycopg.Connection[Any]) -> ParkedEvent | None:
-        """Return the oldest event that is due and first in its queue, or None if there is none.
-
-        The attempt is counted in the table. Commit before calling the handler, so that the count survives a
-        crash. Finish the attempt with `remove_steps`, `postpone` or `give_back`. Until then, the event is
-        leased. The lease is lost if the session of `conn` ends, or if the handler's time limit passes without
-        a call to `renew`.
-
-        This method first releases events with a lost lease, and sorts newly parked events into their queues.
-        The locks that it takes are held until the caller commits, even if None is returned.
-        """
+    def sort(self, conn: psycopg.Connection[Any]) -> None:
+        """Make the events ready that are new or due, or have lost their lease. The caller commits."""
         cursor_of(conn).execute(self._sql["parked_take_back"], {"consumer": self._name}, prepare=False)
         self._queues.sort_new(conn)
         self._queues.activate_due(conn)
+
+    def take(self, conn: psycopg.Connection[Any], limit: int) -> list[ParkedEvent]:
+        """Lease the oldest ready events, in one statement. An event that was leased at a crash comes alone.
+
+        The attempts are counted in the table. Commit before calling a handler, so that the counts survive a
+        crash. Finish each attempt with `remove_steps`, `postpone` or `give_back`. A lease is lost if the
+        session of `conn` ends, or if the handler's time limit passes without a call to `renew`.
+        """
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
-        values = {"consumer": self._name, "lease": self._lease_seconds}
-        row = cursor.execute(self._sql["parked_take"], values, prepare=False).fetchone()
-        if row is None:
-            return None
+        values = {"consumer": self._name, "lease": self._lease_seconds, "limit": limit}
+        rows = cursor.execute(self._sql["parked_take"], values, prepare=False, binary=True).fetchall()
+        return [self._parked_event(row) for row in sorted(rows, key=itemgetter("position"))]
+
+    def _parked_event(self, row: dict[str, Any]) -> ParkedEvent:
         event = event_of(row, self._layout)
         event._attempt = row["attempts"] + 1
         # Transient failures are not stored, so the delay after them does not grow for a parked event.
         history = FailureHistory(row["attempts"], 0, row["created_at"])
-        return ParkedEvent(row["position"], row["taken"] - 1, event, history, row["incompatible"])
+        return ParkedEvent(
+            row["position"], row["taken"] - 1, event, history, row["queue"], row["incompatible"]
+        )
 
     def renew(self, statements: Statements, taken: Sequence[ParkedEvent]) -> None:
         """Renew the leases of taken events, and bind them to this session."""
@@ -190,6 +210,13 @@ class Parked:
         removed = yield self._sql["parked_remove"], _fence(parked)
         yield from self._queues.advance_steps([queue for (queue,) in removed])
         return bool(removed)
+
+    def remove_statement(self, parked: ParkedEvent) -> str:
+        """Return `remove_steps` as SQL without parameters, which fails instead of returning False."""
+        statement = self._remove_or_fail % _fence(parked)
+        if parked.queue is None:
+            return statement
+        return f"{statement};{self._queues.advance_statement(parked.queue)}"
 
     def postpone(
         self, transaction: Statements, parked: ParkedEvent, attempts: int, error: Exception, delay: float

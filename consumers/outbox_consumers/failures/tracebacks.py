@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import traceback
+import os
 from pathlib import Path
 from types import TracebackType
 from typing import Final, TypeAlias
@@ -14,7 +14,7 @@ from outbox_consumers.handlers.redaction import redacted
 
 MAX_STORED_CHARACTERS: Final = 16_384
 _LINE_BYTES: Final = 1000  # in a stored traceback, so that a long message leaves room for the frames
-_PACKAGE: Final = Path(__file__).parents[1]
+_PACKAGE: Final = f"{Path(__file__).parents[1]}{os.sep}"
 
 ExcInfo: TypeAlias = tuple[type[BaseException], BaseException, TracebackType | None]
 
@@ -34,11 +34,10 @@ def exc_info(error: BaseException) -> ExcInfo | None:
 
 def _trace_to_show(error: BaseException) -> TracebackType | None:
     trace = error.__traceback__
-    for frame in traceback.extract_tb(trace):
-        if trace is not None and Path(frame.filename).is_relative_to(_PACKAGE):
-            trace = trace.tb_next
-        else:
+    while trace is not None:
+        if not trace.tb_frame.f_code.co_filename.startswith(_PACKAGE):
             return trace
+        trace = trace.tb_next
     if isinstance(error, Reject | OutboxError) and error.__cause__ is None:
         return None
     return error.__traceback__

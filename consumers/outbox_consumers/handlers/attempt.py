@@ -37,10 +37,6 @@ from outbox_consumers.handlers.watchdog import RunningAttempt, Watchdog
 OwnWork: TypeAlias = Callable[[HandlerTransaction], Awaitable[None]]
 
 
-class Superseded(Exception):
-    """This process is no longer responsible for the event, so the attempt is rolled back."""
-
-
 @dataclass(slots=True)
 class _Arguments:
     call: Call
@@ -125,8 +121,7 @@ class Attempts:
             self._running.discard(running)
 
     async def _run_in_middleware(self, running: RunningAttempt, arguments: _Arguments) -> None:
-        for event in arguments.events:
-            event._route = arguments.route  # a middleware reads `event.data` as the handler does
+        arguments.events[0]._route = arguments.route  # a middleware reads `event.data` as the handler does
         attempt = Attempt(arguments.events)
         stack = MiddlewareStack(attempt)
 

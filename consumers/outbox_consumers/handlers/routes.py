@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from types import SimpleNamespace
+from types import SimpleNamespace, UnionType
 from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args, get_origin, get_type_hints
 
 from psycopg import Connection
@@ -49,6 +49,7 @@ class Route:
     # Used by a Consumer.
     batch_of: int = 0  # maximum number of events per call; 0: the function takes one event, not a list
     on_failure: OnFailure = "block"
+    batch_token: object = field(default_factory=object, kw_only=True)  # shared by types that share a batch
     # Used by both.
     version: PayloadVersion = "any"  # as declared; None: the version that the upcasts reach
     upcasts: Mapping[int, Upcast] = field(default_factory=dict)  # by the version they start from
@@ -75,20 +76,19 @@ class Route:
             self.expected_version = None if self.version == "any" else self.version
 
     def prepare(self, events: Sequence[Event]) -> None:
-        """Bind the first event of a call to this route. With a payload class, bind and decode every event.
+        """Bind the first event of a call to this route, and decode the events that have a payload class.
 
         The other events of a batch were bound when they were read. A payload with another version, or one
         that does not fit the class, raises IncompatiblePayload here, before the handler is called.
         """
         events[0]._route = self
-        if self.payload_class is not None:
-            for event in events:
-                event._route = self
+        for event in events:
+            route = event._route
+            if route.payload_class is not None:
                 event._forget_data()
                 _ = event.data
-        elif self.expected_version is not None:
-            for event in events:
-                event._require_version(self)
+            elif route.expected_version is not None:
+                event._require_version(route)
 
     def note_duration(self, seconds: float) -> None:
         """Update the estimated duration of this route's handler after a call that took `seconds`.
@@ -242,6 +242,11 @@ def type_name(declared: object) -> str:
     if isinstance(declared, type) and is_payload_class(declared):
         return declared.__name__
 
+    if isinstance(declared, list | tuple | set | UnionType):
+        raise UsageError(
+            "only batch_handler() takes several event types, as a list",
+            remedy='use batch_handler(["OrderPlaced", "OrderPaid"]), or a decorator for each type',
+        )
     if callable(declared) and not isinstance(declared, type):
         raise UsageError(
             f"the decorator of {getattr(declared, '__name__', 'a function')} is missing the event type",
@@ -281,7 +286,32 @@ def _payload_class(route: Route, declared: str | type) -> type | None:
     return payload_class
 
 
+def refuse_names_of_annotated_classes(function: Callable[..., object], declared: Sequence[object]) -> None:
+    """Raise UsageError if a handler of several types lists one by name, but annotates its class.
+
+    An annotation applies to all the names, so it cannot tell which class belongs to which type.
+    """
+    hints = [_event_annotation(function)] if any(isinstance(one, str) for one in declared) else []
+    while hints:
+        hint = hints.pop()
+        hints += get_args(hint)
+        if is_payload_class(hint) and hint.__name__ in declared:
+            raise UsageError(
+                f"batch_handler() lists {hint.__name__} by name, but the annotation has its class",
+                remedy="list the classes instead of their names, as in batch_handler([Placed, Paid])",
+            )
+
+
 def _annotated_class(function: Callable[..., object]) -> type | None:
+    hint = _event_annotation(function)
+    if get_origin(hint) is not Event and get_args(hint):
+        hint = get_args(hint)[0]  # the element of a batch
+
+    argument = get_args(hint)[0] if get_origin(hint) is Event else None
+    return argument if is_payload_class(argument) else None
+
+
+def _event_annotation(function: Callable[..., object]) -> Any:
     parameters = list(inspect.signature(function).parameters.values())
     hint = parameters[1].annotation if len(parameters) > 1 else None
     module_globals = getattr(inspect.unwrap(function), "__globals__", {})
@@ -290,12 +320,7 @@ def _annotated_class(function: Callable[..., object]) -> type | None:
 
     # Resolve this annotation alone, since the others may name what only a type checker imports.
     annotated = SimpleNamespace(__annotations__={"event": hint})
-    hint = get_type_hints(annotated, {"Event": Event, **module_globals})["event"]
-    if get_origin(hint) is not Event and get_args(hint):
-        hint = get_args(hint)[0]  # the element of a batch
-
-    argument = get_args(hint)[0] if get_origin(hint) is Event else None
-    return argument if is_payload_class(argument) else None
+    return get_type_hints(annotated, {"Event": Event, **module_globals})["event"]
 
 
 def generator_refused(route: Route) -> UsageError:

@@ -31,6 +31,7 @@ from typing import Any, Final
 from uuid import UUID
 
 import psycopg
+from psycopg.sql import quote
 
 from outbox_connectors.shared.clients.drivers import PackedIds, Steps
 from outbox_consumers import sql
@@ -127,6 +128,7 @@ class KeyQueues:
 
     def __init__(self, consumer: str, table: str) -> None:
         self._consumer = consumer
+        self._quoted_consumer = quote(consumer)
         self._lock_name = f"{table}/{consumer}"
         self._sql = sql.of(table)
 
@@ -158,6 +160,11 @@ class KeyQueues:
         if named:
             values = {"consumer": self._consumer, "queues": named}
             yield self._sql["durable_advance"], values
+
+    def advance_statement(self, queue: bytes) -> str:
+        """Return `advance_steps` for one queue as SQL without parameters."""
+        values = {"consumer": self._quoted_consumer, "queues": f"ARRAY[decode('{queue.hex()}', 'hex')]"}
+        return self._sql["durable_advance"].decode() % values
 
     def join_timers_steps(self, now: datetime | None) -> Steps[None]:
         """Let all timers that are due at `now`, by default the present, join their queues."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import confluent_kafka
 import psycopg
@@ -15,6 +15,7 @@ from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.clients.committed_offsets import CommittedOffset, copy_of_position
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
+from outbox_connectors.shared.text.formatting import describe_reading
 from outbox_consumers.errors import MissingTopic
 from outbox_consumers.loop.group_member import partition_of
 from outbox_consumers.loop.kafka_settings import connection_settings
@@ -31,7 +32,10 @@ from outbox_consumers.loop.saved_positions import GroupKey, SavedPositions
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.records.subscription import includes_topic
 
+OnProgress: TypeAlias = Callable[[str], None]
+
 BATCH_SIZE: Final = 1000
+QUIET_SECONDS: Final = 3.0  # a longer read reports its progress
 SILENCE_SECONDS: Final = 30.0  # reading fails if no record arrives for this long
 _POLL_SECONDS: Final = 0.05
 _READER_SETTINGS: Final = {
@@ -64,8 +68,14 @@ class ConsumerTopics:
     """
 
     def __init__(
-        self, client: confluent_kafka.Consumer, listing: TopicListing, names: Sequence[str], group: str
+        self,
+        client: confluent_kafka.Consumer,
+        listing: TopicListing,
+        names: Sequence[str],
+        group: str,
+        on_progress: OnProgress | None = None,
     ) -> None:
+        self._on_progress = on_progress
         self.group = group
         self.client = client
         self.listing = listing
@@ -87,7 +97,8 @@ class ConsumerTopics:
         ends = {partition: offsets.stop for partition, offsets in wanted.items() if offsets}
         self.client.assign([TopicPartition(*partition, wanted[partition].start) for partition in ends])
         last_error = KafkaError(KafkaError._TIMED_OUT)
-        deadline = time.monotonic() + SILENCE_SECONDS
+        began, done, total = time.monotonic(), 0, sum(map(len, wanted.values()))
+        deadline = began + SILENCE_SECONDS
         while ends:
             records = []
             for message in self.client.consume(BATCH_SIZE, _POLL_SECONDS):
@@ -106,6 +117,9 @@ class ConsumerTopics:
                     self.client.incremental_unassign([TopicPartition(*partition)])
             if records:
                 yield records
+                done += len(records)
+                if self._on_progress and (seconds := time.monotonic() - began) >= QUIET_SECONDS:
+                    self._on_progress(describe_reading("read", done, total, seconds))
                 deadline = time.monotonic() + SILENCE_SECONDS
             elif ends and time.monotonic() > deadline:
                 raise self.listing.unreachable(last_error)
@@ -180,7 +194,9 @@ class ConsumerTopics:
 
 
 @contextmanager
-def open_consumer_topics(settings: Mapping[str, Any], wanted: Sequence[str]) -> Iterator[ConsumerTopics]:
+def open_consumer_topics(
+    settings: Mapping[str, Any], wanted: Sequence[str], on_progress: OnProgress | None = None
+) -> Iterator[ConsumerTopics]:
     """Connect with a consumer's Kafka settings. May raise Unreachable, AccessDenied or MissingTopic."""
     listing = TopicListing(settings, REQUEST_SECONDS)
     existing = listing.read_names(wanted)
@@ -194,7 +210,7 @@ def open_consumer_topics(settings: Mapping[str, Any], wanted: Sequence[str]) -> 
     own: dict[str, Any] = connection_settings(settings) | _READER_SETTINGS | {"group.id": group}
     with closing(confluent_kafka.Consumer(own | {"error_cb": listing.reasons.append})) as client:
         try:
-            yield ConsumerTopics(client, listing, names, group)
+            yield ConsumerTopics(client, listing, names, group, on_progress)
         except KafkaException as error:
             reason = error.args[0]
             if reason.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:

@@ -7,8 +7,8 @@
 
 Each attempt handles one event, or several events for a batch handler. If a batch fails, its events are
 retried one by one. The executor's unit of work is a call, which makes one attempt or several attempts for
-consecutive events in a queue. All methods but `_make_attempts`, `_claim`, `has_unstarted_calls` and
-`excuse_stalled` run on the loop's thread.
+consecutive events in a queue. All methods but the coroutines, `has_unstarted_calls` and `excuse_stalled`
+run on the loop's thread.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Final
 
 import psycopg
@@ -61,9 +61,8 @@ from outbox_consumers.inbox.server_run import RunCheck, is_other_run
 from outbox_consumers.loop.inbox_tables import InboxTables, Lookup
 from outbox_consumers.loop.position import Partition
 from outbox_consumers.loop.schedule import EventQueue, Schedule
-from outbox_consumers.loop.unpark import TakenEvent, Unparker
-from outbox_consumers.processes.counters import ConsumerCounters
-from outbox_consumers.processes.health import ParkedCount
+from outbox_consumers.loop.unpark import ParkedWork, Unparker
+from outbox_consumers.processes.counters import ConsumerCounters, ParkedCount
 
 log = logging.getLogger("outbox_consumers")
 
@@ -72,6 +71,7 @@ UNPARK_SECONDS: Final = 1.0  # between two checks for parked events
 # One call makes the attempts of consecutive events, so that they do not wait for the loop's thread.
 MAX_CALL_SECONDS: Final = 0.05
 MAX_CALL_EVENTS: Final = 100
+MAX_PASSED_QUEUES: Final = 20  # for each event of a batch, or a rare type would search all queues each time
 AT_ONCE: Final = 0.0  # the due time of a queue that need not wait
 
 
@@ -164,10 +164,11 @@ class Dispatcher:
         self._stopping: Callable[[], bool]  # set by `open`
 
         self._work: dict[Call, _Work] = {}
-        self._unparking: dict[Call, TakenEvent] = {}
+        self._unparking: dict[Call, ParkedWork] = {}
         self._ended: list[Call] = []  # collected, and not yet concluded
         self._isolated_call: Call | None = None  # may have crashed a process, so it runs alone
-        self._lookups_valid_from = 0.0  # a failed attempt makes earlier lookups outdated
+        self._lookups: list[Lookup] = []  # that may still be valid
+        self._lookups_valid_from = 0.0  # a claim that we did not expect makes earlier lookups outdated
         self._next_unpark = 0.0
         self._next_parked_update = 0.0
 
@@ -195,6 +196,7 @@ class Dispatcher:
         if self._bookkeeping.usable():
             for work in self._work.values():
                 self._clear_crash_count(work)
+            self._unparker.release_unstarted()
             self._crashes.leave(self._bookkeeping.connection())
 
     @property
@@ -284,8 +286,8 @@ class Dispatcher:
             return
 
         statements = OwnStatements(self._bookkeeping.connection())
-        if self._unparking:
-            self._tables.parked.renew(statements, [taken.parked for taken in self._unparking.values()])
+        if self._unparker.taken:
+            self._tables.parked.renew(statements, [taken.parked for taken in self._unparker.taken])
         self._unparker.count = self._tables.parked.count(statements)
         self.outage.end()
 
@@ -311,14 +313,15 @@ class Dispatcher:
             if len(self._executor.calls) >= self.concurrency:  # once taken, it must not wait for its turn
                 return True
 
-            taken = self._unparker.take()  # commits a lease, and may make dead letters on the way
+            # This commits leases, and may make dead letters on the way.
+            work = self._unparker.take(max_unparking - len(self._unparking))
             self.outage.end()
-            if taken is None:
+            if work is None:
                 self._next_unpark = now + UNPARK_SECONDS
             else:
-                handle = partial(self._unparker.handle, taken)
-                call = self._executor.submit(handle, asynchronous=taken.route.asynchronous)
-                self._unparking[call] = taken
+                attempts = partial(self._make_parked_attempts, work)
+                call = self._executor.submit(attempts, asynchronous=work.events[0].route.asynchronous)
+                self._unparking[call] = work
         return False
 
     def _start_scheduled(self) -> None:
@@ -372,6 +375,7 @@ class Dispatcher:
                 events += other.events
 
         lookup = self._tables.triage(events)
+        self._lookups = [*(earlier for earlier in self._lookups if earlier.at > valid_from), lookup]
         for looked_up in queues:
             looked_up.lookup = lookup
         return lookup
@@ -393,6 +397,7 @@ class Dispatcher:
         waiting = [event for event in queue.events if event._packed_id in lookup.waiting]
         if waiting:
             self._tables.park_behind(waiting)
+            lookup.waiting.difference_update(event._packed_id for event in waiting)
             self.schedule.finish(queue, waiting)
 
     def _gather_work(self, queue: EventQueue) -> _Work:
@@ -408,28 +413,28 @@ class Dispatcher:
         return self._gather_batch(queue, route)
 
     def _gather_batch(self, first: EventQueue, route: Route) -> _Work:
-        """Collect a batch from the ready queues, until a queue starts with an event for another handler."""
+        """Collect a batch from the ready queues. Those that start with another handler's event stay ready."""
         limit = min(route.batch_of, self._batch_size)
         events_by_queue: dict[EventQueue, list[Event]] = {}
         batch: list[Event] = []
+        passed: list[EventQueue] = []
         queue: EventQueue | None = first
-        while queue is not None:
-            if _needs_isolation(queue) or queue.events[0]._route is not route:
-                self.schedule.put_back(queue)
-                break
-
-            events = list(takewhile(lambda event: event._route is route, queue.events[: limit - len(batch)]))
-            events_by_queue[queue] = events
-            batch += events
-            if len(batch) >= limit:
-                break
-
-            try:
+        try:
+            while queue is not None:
+                if events := _leading_events(queue, route, limit - len(batch)):
+                    events_by_queue[queue] = events
+                    batch += events
+                else:
+                    passed.append(queue)
+                if len(batch) >= limit or len(passed) > MAX_PASSED_QUEUES * len(batch):
+                    break
                 queue = self._take_queue()
-            except BaseException:
-                for taken in events_by_queue:
-                    self.schedule.put_back(taken)
-                raise
+        except BaseException:
+            passed += events_by_queue
+            raise
+        finally:
+            for other in passed:
+                self.schedule.put_back(other)
         return _Work(events_by_queue, attempts=[batch])
 
     def _start_after_crash(self, queue: EventQueue) -> bool:
@@ -477,8 +482,19 @@ class Dispatcher:
             await self._attempts.make(call, events[0]._route, events, partial(self._claim, events, check))
             work.committed_attempts += 1
             self._tables.note_handled(events)
-            if call.withdrawn or call.cancelled or time.monotonic() > end or self._stopping():
+            if self._must_end(call, end):
                 return
+
+    async def _make_parked_attempts(self, work: ParkedWork, call: Call) -> None:
+        end = time.monotonic() + MAX_CALL_SECONDS
+        for taken in work.events:
+            await self._unparker.handle(taken, call)
+            work.committed_attempts += 1
+            if self._must_end(call, end):
+                return
+
+    def _must_end(self, call: Call, end: float) -> bool:
+        return call.withdrawn or call.cancelled or time.monotonic() > end or self._stopping()
 
     async def _claim(self, events: Sequence[Event], check: RunCheck, transaction: HandlerTransaction) -> None:
         """Insert the events' ids into the inbox. Runs in the executor.
@@ -546,10 +562,10 @@ class Dispatcher:
 
     def _conclude(self, call: Call) -> None:
         error = call.error
-        if (taken := self._unparking.pop(call, None)) is not None:
+        if (parked_work := self._unparking.pop(call, None)) is not None:
             self._next_unpark = 0.0  # the next event of its key may be due
             try:
-                self._unparker.conclude(taken, error)
+                self._unparker.conclude(parked_work, error)
             except Exception as problem:
                 self.back_off_or_raise(problem)
         else:
@@ -592,16 +608,17 @@ class Dispatcher:
     def _handle_failure(self, work: _Work, failure: Failure) -> float:
         """Act on a failed attempt, and return the time at which its queues may continue."""
         events = work.attempts[work.committed_attempts]
-        self._lookups_valid_from = time.monotonic()
-
         if failure.kind is FailureKind.OUTAGE:
+            self._discard_lookups()
             self.outage.note_failure(failure.error)
         else:
             try:
                 # Another process claimed the event first, or the commit succeeded despite the error.
                 if self._tables.is_any_claimed(events):
+                    self._discard_lookups()
                     return AT_ONCE
             except Exception as error:
+                self._discard_lookups()
                 self.back_off_or_raise(error)
                 return AT_ONCE
 
@@ -655,12 +672,14 @@ class Dispatcher:
 
         try:
             if decision.disposition is Disposition.PARKED:
-                self._tables.park(event, history, error, delay)
+                self._park(event, history, error, delay)
                 return None
             if decision.disposition is Disposition.DEAD_LETTER:
-                self._tables.add_dead_letter(event, history, error)
+                if not self._tables.add_dead_letter(event, history, error):
+                    self._discard_lookups()
                 return None
         except Exception as problem:  # parking it or adding its dead letter failed; this is not an attempt
+            self._discard_lookups()  # it may have been committed
             failure = classify_or_raise(problem, connected=self._bookkeeping.usable())
             self._tables.count_failure(failure)
             error = problem
@@ -674,6 +693,15 @@ class Dispatcher:
             exc_info=exc_info(error), extra=log_fields(event, attempt),
         )  # fmt: skip
         return Retry(time.monotonic() + delay, history)
+
+    def _park(self, event: Event, history: FailureHistory, error: Exception, delay: float) -> None:
+        if not self._tables.park(event, history, error, delay):
+            self._discard_lookups()
+        for lookup in self._lookups:
+            lookup.note_parked(event)
+
+    def _discard_lookups(self) -> None:
+        self._lookups_valid_from = time.monotonic()
 
     def back_off_or_raise(self, error: Exception) -> None:
         """Back off after an error that is unrelated to any event, or re-raise it if it is not temporary.
@@ -693,6 +721,15 @@ class Dispatcher:
 
 def _needs_isolation(queue: EventQueue) -> bool:
     return queue.to_isolate > 0 or queue.history.attempts > 0 or queue.history.transient_failures > 0
+
+
+def _leading_events(queue: EventQueue, route: Route, limit: int) -> list[Event]:
+    """Return the first events of a queue that may join a batch of this route."""
+    if _needs_isolation(queue):
+        return []
+    return list(
+        takewhile(lambda event: event._route.batch_token is route.batch_token, islice(queue.events, limit))
+    )
 
 
 def _can_follow(first: Route, event: Event) -> bool:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
+from functools import cached_property
 
 from outbox_consumers.errors import IncompatiblePayload
 from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.classification import Failure, FailureKind
 from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
-from outbox_consumers.failures.parked import Parked
+from outbox_consumers.failures.parked import Parked, queue_to_wait_in
 from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.database import BookkeepingConnection
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
@@ -23,13 +25,26 @@ from outbox_consumers.processes.counters import ConsumerCounters
 log = logging.getLogger("outbox_consumers")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Lookup:
     """The result of looking up events in the inbox. The ids are packed, as in `Event._packed_id`."""
 
     at: float  # time.monotonic(), just before the inbox was read
+    events: Sequence[Event]
     duplicates: Set[bytes]  # ids of events that are in the inbox, or stale and not accepted
-    waiting: Set[bytes]  # ids of new events whose key has parked events
+    waiting: set[bytes]  # ids of new events whose key has parked events
+
+    def note_parked(self, parked: Event) -> None:
+        """Let the other events with the key of a newly parked event wait, as a new lookup would."""
+        if (queue := queue_to_wait_in(parked)) is not None:
+            self.waiting.update(self._ids_by_queue.get(queue, set()) - {parked._packed_id})
+
+    @cached_property
+    def _ids_by_queue(self) -> dict[bytes | None, set[bytes]]:
+        ids = defaultdict(set)
+        for event in self.events:
+            ids[queue_to_wait_in(event)].add(event._packed_id)
+        return ids
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +90,7 @@ class InboxTables:
                 duplicates.add(event._packed_id)
 
         waiting = self.parked.find_waiting(statements, new) if any_parked and new else []
-        return Lookup(now, duplicates, {event._packed_id for event in waiting} - duplicates)
+        return Lookup(now, events, duplicates, {event._packed_id for event in waiting} - duplicates)
 
     def is_any_claimed(self, events: Sequence[Event]) -> bool:
         """Return whether one of the events is in the inbox."""
@@ -91,15 +106,15 @@ class InboxTables:
         self.counters.parked += len(claimed)
         self.counters.duplicates += len(events) - len(claimed)
 
-    def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> None:
-        """Claim and park a failed event, to be retried in `delay` seconds. Does nothing for a duplicate.
+    def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> bool:
+        """Claim and park a failed event, to be retried in `delay` seconds. Returns False for a duplicate.
 
         Raises TooManyDeadLetters if an incompatible event would exceed the limit on dead letters.
         """
         is_incompatible = isinstance(error, IncompatiblePayload)
         with self.bookkeeping.transaction(self.run.check.statement) as transaction:
             if not self.inbox.claim(transaction, [event]):
-                return
+                return False
             if is_incompatible:
                 self.dead_letters.limiter.check()
             self.parked.park(transaction, event, history, error, delay)
@@ -107,11 +122,11 @@ class InboxTables:
         self.counters.parked += 1
         if is_incompatible:
             self.note_incompatible(event, error)
-            return
-
-        text = "parked %r, trying again in %.1f s; later events with its key wait: %s"
-        extra = log_fields(event, history.attempts)
-        log.error(text, event, delay, describe(error), exc_info=exc_info(error), extra=extra)
+        else:
+            text = "parked %r, trying again in %.1f s; later events with its key wait: %s"
+            extra = log_fields(event, history.attempts)
+            log.error(text, event, delay, describe(error), exc_info=exc_info(error), extra=extra)
+        return True
 
     def note_incompatible(self, event: Event, error: BaseException) -> None:
         """Count and log a parked event that this code cannot read. Call this once for each event."""
@@ -119,17 +134,18 @@ class InboxTables:
         text = "parked %r until a release can read it; later events with its key wait: %s"
         log.error(text, event, describe(error), extra=log_fields(event))
 
-    def add_dead_letter(self, event: Event, history: FailureHistory, error: BaseException) -> None:
-        """Claim an event and store it as a dead letter. Does nothing for a duplicate.
+    def add_dead_letter(self, event: Event, history: FailureHistory, error: BaseException) -> bool:
+        """Claim an event and store it as a dead letter. Returns False for a duplicate.
 
         Raises TooManyDeadLetters if the limit on dead letters is exceeded, and NotDelivered if the event
         cannot be copied to the dead letter topic. The commit waits for Kafka to acknowledge that copy.
         """
         with self.bookkeeping.transaction(self.run.check.statement) as transaction:
             if not self.inbox.claim(transaction, [event]):
-                return
+                return False
             self.dead_letters.add(transaction.cursor, event, history, error)
         self.dead_letters.note_added(event, history, error)
+        return True
 
     def note_handled(self, events: Sequence[Event]) -> None:
         """Update the counters and the dead letter limit after a commit. Runs on the handler's thread."""

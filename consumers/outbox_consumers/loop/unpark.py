@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import logging
+import math
 import random
+import time
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from itertools import takewhile
+from typing import Final
 
-from outbox_connectors.shared.clients.drivers import run, run_async
+from outbox_connectors.shared.clients.drivers import run
 from outbox_consumers.errors import IncompatiblePayload, Reject
 from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.classification import (
@@ -19,18 +24,22 @@ from outbox_consumers.failures.classification import (
     recheck_seconds,
 )
 from outbox_consumers.failures.dead_letter import FailureHistory, describe
-from outbox_consumers.failures.parked import ParkedEvent
+from outbox_consumers.failures.parked import ParkedEvent, is_superseded
 from outbox_consumers.failures.process_crashes import crashed_too_often
 from outbox_consumers.failures.tracebacks import exc_info
-from outbox_consumers.handlers.attempt import Attempts, Superseded
+from outbox_consumers.handlers.attempt import Attempts
 from outbox_consumers.handlers.executor import Call
-from outbox_consumers.handlers.retry import RetryStrategy
+from outbox_consumers.handlers.retry import RetryStrategy, unwrapped
 from outbox_consumers.handlers.routes import NO_HANDLER, Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.loop.inbox_tables import InboxTables
-from outbox_consumers.processes.health import ParkedCount
+from outbox_consumers.processes.counters import ParkedCount
 
 log = logging.getLogger("outbox_consumers")
+
+MAX_LEASED: Final = 100
+QUICK_LEASE_SECONDS: Final = 0.5  # if a lease is worked off within this time, the next one is twice as large
+SORT_SECONDS: Final = 0.2  # while events are ready: between two searches for new and due ones
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +56,20 @@ class TakenEvent:
         return self.event._packed_id != self.parked.event._packed_id
 
 
+@dataclass(slots=True)
+class ParkedWork:
+    """The parked events of one call. They have different keys, and each gets its own transaction."""
+
+    events: list[TakenEvent]
+    committed_attempts: int = 0
+
+
 class Unparker:
-    """Retries parked events. An event is leased while it is handled, so that only one process handles it."""
+    """Retries parked events. An event is leased while it is handled, so that only one process handles it.
+
+    Several events are leased at once while their handlers are quick. A crash counts against all of them, but
+    they are then leased one at a time, so that further crashes count only against their cause.
+    """
 
     def __init__(self, tables: InboxTables, attempts: Attempts, routes: Routes, retry: RetryStrategy) -> None:
         self._tables = tables
@@ -59,28 +80,67 @@ class Unparker:
         self._retry = retry
         self.count = ParkedCount()  # of all processes; the dispatcher keeps it current
         self.taken: list[TakenEvent] = []  # and not yet concluded; another thread may copy it
+        self._unstarted: list[TakenEvent] = []  # those of them that belong to no call
         self._to_give_back: list[ParkedEvent] = []  # taken, without a result; must not count as crashes
+        self._sorted_at = self._leased_at = -math.inf
+        self._last_lease_size = 0
 
-    def take(self) -> TakenEvent | None:
-        """Return the next parked event that is due, if any. Pass it to `handle`, and then to `conclude`.
+    def take(self, free_calls: int) -> ParkedWork | None:
+        """Return the next due events for one of `free_calls` calls. Call `handle` for each, then `conclude`.
 
-        The lease and the attempt count are committed first, so the attempt counts as a crash if `conclude` is
-        never called. Events that must not be attempted are removed (see `_prepare_or_remove`).
+        The leases and the attempt counts are committed first, so the attempts count as crashes if `conclude`
+        is never called. Events that must not be attempted are removed (see `_prepare_or_remove`).
         """
         self._give_back()
-        while True:
-            with self._bookkeeping.transaction() as transaction:
-                parked = self._parked.take(transaction.cursor.connection)
-            if parked is None:
+        while not self._unstarted:
+            if any(taken.parked.crashes for taken in self.taken) or not (leased := self._lease()):
                 return None
+            self._prepare(leased)
 
+        share = self._unstarted[: math.ceil(len(self._unstarted) / free_calls)]
+        events = list(takewhile(lambda one: one.route.asynchronous == share[0].route.asynchronous, share))
+        del self._unstarted[: len(events)]
+        return ParkedWork(events)
+
+    def release_unstarted(self) -> None:
+        """Give back the events that were leased in advance, and commit."""
+        self._to_give_back += [taken.parked for taken in self._unstarted]
+        self._forget(self._unstarted)
+        self._unstarted = []
+        self._give_back()
+
+    def _lease(self) -> list[ParkedEvent]:
+        now = time.monotonic()
+        were_quick = now - self._leased_at < QUICK_LEASE_SECONDS
+        limit = min(MAX_LEASED, 2 * self._last_lease_size if were_quick else 0) or 1
+
+        leased = []
+        is_sorted = now - self._sorted_at < SORT_SECONDS
+        if is_sorted:
+            leased = self._parked.take(self._bookkeeping.connection(), limit)  # in autocommit mode
+        if not (is_sorted and (leased or self.taken)):
+            with self._bookkeeping.transaction() as transaction:
+                self._parked.sort(transaction.cursor.connection)
+                leased = self._parked.take(transaction.cursor.connection, limit)
+            self._sorted_at = time.monotonic()
+
+        if leased:
+            self._leased_at, self._last_lease_size = time.monotonic(), len(leased)
+        return leased
+
+    def _prepare(self, leased: Sequence[ParkedEvent]) -> None:
+        for index, parked in enumerate(leased):
             try:
                 if taken := self._prepare_or_remove(parked):
                     self.taken.append(taken)
-                    return taken
+                    self._unstarted.append(taken)
             except Exception:
-                self._to_give_back.append(parked)
+                self._to_give_back += leased[index:]
                 raise
+
+    def _forget(self, events: Sequence[TakenEvent]) -> None:
+        positions = {taken.parked.position for taken in events}
+        self.taken = [taken for taken in self.taken if taken.parked.position not in positions]
 
     def _prepare_or_remove(self, parked: ParkedEvent) -> TakenEvent | None:
         """Return the event with its handler, or None after removing a duplicate or a crashing event."""
@@ -102,13 +162,12 @@ class Unparker:
     async def handle(self, taken: TakenEvent, call: Call) -> None:
         """Call the handler of a parked event. On success, delete the event's row and commit.
 
-        The row is deleted in the handler's transaction. Raises Superseded, after a rollback, if the event was
-        meanwhile discarded, taken by another process, or overtaken by an older event with the same key.
+        The row is deleted in the handler's transaction. That fails if the event was meanwhile discarded,
+        taken by another process, or overtaken by an older event with the same key (see `is_superseded`).
         """
 
         async def remove(transaction: HandlerTransaction) -> None:
-            if not await run_async(transaction, self._parked.remove_steps(taken.parked)):
-                raise Superseded
+            transaction.send_with_commit(self._parked.remove_statement(taken.parked))
             if taken.has_new_id:
                 transaction.send_with_commit(self._tables.inbox.claim_one_statement(taken.event))
 
@@ -116,19 +175,23 @@ class Unparker:
         self._tables.counters.unparked += 1
         self._tables.note_handled([taken.event])
 
-    def conclude(self, taken: TakenEvent, error: BaseException | None) -> None:
-        """Postpone an event whose attempt has failed, or make it a dead letter, and commit.
+    def conclude(self, work: ParkedWork, error: BaseException | None) -> None:
+        """Postpone the event whose attempt has failed, or make it a dead letter, and commit.
 
-        After a cancellation, Superseded or an outage, the event is released instead, and the attempt does not
-        count. Outages and errors that must stop the consumer are re-raised.
+        If it was cancelled or superseded, or in an outage, the event is released instead, and the attempt
+        does not count. Outages and errors that must stop the consumer are re-raised. The events that got no
+        attempt stay leased for another call.
         """
-        self.taken = [other for other in self.taken if other is not taken]
-        if error is None:
+        attempted = work.committed_attempts + (error is not None)
+        self._forget(work.events[:attempted])
+        self._unstarted[:0] = work.events[attempted:]
+        if error is None or work.committed_attempts == len(work.events):
             return
 
+        taken = work.events[work.committed_attempts]
         self._to_give_back.append(taken.parked)
         try:
-            if isinstance(error, Exception) and not isinstance(error, Superseded):
+            if isinstance(error, Exception) and not is_superseded(unwrapped(error)):
                 self._apply_policy(taken, error)
                 self._to_give_back.remove(taken.parked)
         finally:

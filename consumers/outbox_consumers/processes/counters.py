@@ -6,16 +6,19 @@ latency is recorded as 0.
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, Message
-from prometheus_client.core import HistogramMetricFamily
 
 from outbox_consumers.processes.skipped_types import SkippedTypes
+
+if TYPE_CHECKING:
+    from prometheus_client.core import HistogramMetricFamily
 
 BOUNDS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 7200.0)
 # The number of events measured in each batch, evenly spread. Measuring all of them would be costly: reading
@@ -127,3 +130,17 @@ class ConsumerCounters:
 
     def document(self) -> dict[str, int]:
         return {each.name: getattr(self, each.name) for each in fields(self) if each.compare}
+
+
+@dataclass(frozen=True, slots=True)
+class ParkedCount:
+    """The number of parked events, and the monotonic time at which the oldest event started waiting."""
+
+    events: int = 0
+    since: float = 0.0
+    # These are counted along with them, and are None before the first count.
+    dead_letters: int | None = None
+    incompatible: int | None = None  # parked events that wait for code which can read them
+
+    def oldest_seconds(self) -> float:
+        return max(0.0, time.monotonic() - self.since) if self.events else 0.0

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.processes.counters import ConsumerCounters, ParkedCount
 
 # These counters share one metric with an `outcome` label. Every other counter has its own metric.
 _OUTCOMES: Final = (
@@ -47,20 +47,6 @@ class Stall:
     seconds: float = 0.0
     problem: str | None = None
     hung: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class ParkedCount:
-    """The number of parked events, and the monotonic time at which the oldest event started waiting."""
-
-    events: int = 0
-    since: float = 0.0
-    # These are counted along with them, and are None before the first count.
-    dead_letters: int | None = None
-    incompatible: int | None = None  # parked events that wait for code which can read them
-
-    def oldest_seconds(self) -> float:
-        return max(0.0, time.monotonic() - self.since) if self.events else 0.0
 
 
 class StallSource(Protocol):

@@ -97,7 +97,7 @@ class Subscription:
         return Interest.UNKNOWN if event_type in self.unknown else self.other_types
 
     def _reads(self, topic: str) -> bool:
-        return not self.topics or includes_topic(self.topics, topic)
+        return not self.topics or topic in self.topics or includes_topic(self.topics, topic)
 
 
 def includes_topic(names: Iterable[str], topic: str) -> bool:

@@ -78,3 +78,8 @@ def tables(inbox: str) -> dict[str, sql.Identifier]:
     """Return the quoted names of an inbox's tables, keyed by their SQL placeholder names."""
     kinds = ("dead_letter", "job", "journal", "member", "attempt", "group", "position")
     return {"inbox": table(inbox)} | {kind: table(f"{inbox}_{kind}") for kind in kinds}
+
+
+def webhook_names(inbox: str) -> dict[str, str]:
+    """Return the names of the two webhook tables and the status view, all prefixed with `inbox`."""
+    return {kind: f"{inbox}_webhook_{kind}" for kind in ("endpoint", "attempt", "status")}

@@ -145,7 +145,7 @@ INSERT INTO {job} (
 ) OVERRIDING SYSTEM VALUE
 SELECT position - %(shift)s, consumer || %(suffix)s, CASE WHEN queue IS NULL THEN 'later' ELSE 'new' END,
        CASE WHEN length(queue) > 256 THEN sha256(queue) ELSE queue END, 0,
-       now() + make_interval(secs => (row_number() OVER (ORDER BY position) - 1) * %(interval)s),
+       now() + make_interval(secs => (%(earlier)s + row_number() OVER (ORDER BY position) - 1) * %(interval)s),
        first_failed_at, last_failed_at, event_id, event_type, topic, partition, "offset", key, payload, headers, error
 FROM taken
 CROSS JOIN LATERAL (SELECT convert_to(topic, 'UTF8') || '\x00'::bytea || NULLIF(key, '') AS queue) AS named

@@ -17,7 +17,7 @@ WHERE position = ANY(ARRAY(
         LIMIT 1
         FOR UPDATE
     )
-    FROM unnest(%(queues)b::bytea[]) AS ended(queue)
+    FROM unnest(%(queues)s::bytea[]) AS ended(queue)
 ))
 
 -- name: durable_cancel
@@ -254,7 +254,7 @@ FOR UPDATE SKIP LOCKED
 -- They become due one after another, `interval` seconds apart.
 WITH again AS (
     SELECT position AS place,
-           now() + make_interval(secs => (row_number() OVER (ORDER BY position) - 1) * %(interval)s) AS due
+           now() + make_interval(secs => (%(earlier)s + row_number() OVER (ORDER BY position) - 1) * %(interval)s) AS due
     FROM {job}
     WHERE state = 'dead' AND position = ANY(%(positions)b::bigint[])
 )

@@ -80,6 +80,10 @@ DELETE FROM {job}
 WHERE position = %(position)s AND taken = %(token)s AND state NOT IN ('new', 'waiting')
 RETURNING queue
 
+-- name: parked_remove_or_fail
+-- As parked_remove, for sending with the COMMIT. It fails if no row is deleted, so that no COMMIT follows.
+WITH removed AS ({remove}) SELECT pg_catalog.current_setting({failure}) WHERE NOT EXISTS (SELECT FROM removed)
+
 -- name: parked_renew
 -- Extend the leases of parked events whose attempts still run. Skips those that are being committed.
 UPDATE {job}
@@ -94,7 +98,7 @@ WHERE position = ANY(ARRAY(
 
 -- name: parked_retry
 -- Make parked events due now, and have the waiting ones sorted again. Skips events that are being handled.
--- Returns each with the id of the first event of its queue, if that is an earlier one and is not among them.
+-- Returns each with the id of the first event of its queue, if that is an earlier one that this transaction does not retry.
 UPDATE {job} AS job
 SET due_at = now(), state = CASE state WHEN 'waiting' THEN 'new' ELSE state END
 WHERE position = ANY(ARRAY(
@@ -104,7 +108,7 @@ RETURNING position, (
     SELECT head.event_id
     FROM {job} AS head
     WHERE head.consumer = job.consumer AND head.queue = job.queue AND head.state IN ('ready', 'later', 'leased')
-      AND head.position < job.position AND head.position <> ALL(%(positions)b::bigint[])
+      AND head.position < job.position AND head.position <> ALL(%(positions)b::bigint[]) AND head.due_at <> now()
 )
 
 -- name: parked_sort_again
@@ -114,14 +118,12 @@ SET state = 'new'
 WHERE state = 'waiting' AND (consumer, queue) IN (SELECT * FROM unnest(%(consumers)b::text[], %(queues)b::bytea[]))
 
 -- name: parked_take
--- Count an attempt of the oldest parked event that is ready, and lease it to this session until `due_at`.
+-- Count an attempt of each of the oldest parked events that are ready, and lease them to this session until `due_at`.
 -- `taken` counts the attempts that have begun since one last ended: more than one means that a process crashed.
+-- If one of the events was leased at a crash, only the first is taken, so that the next crash is traced to its event.
 -- An event waits if an older one of its key was retried and is not sorted yet. For BETWEEN, see durable_advance.
-UPDATE {job}
-SET state = 'leased', worker = pg_backend_pid(), due_at = now() + make_interval(secs => %(lease)s), taken = taken + 1,
-    suspect = true
-WHERE position = (
-    SELECT position
+WITH ready AS (
+    SELECT position, taken
     FROM {job} AS head
     WHERE consumer = %(consumer)s AND state = 'ready'
       AND position <= COALESCE((
@@ -130,11 +132,17 @@ WHERE position = (
           ORDER BY queue, position LIMIT 1
       ), position)
     ORDER BY priority DESC, position
-    LIMIT 1
+    LIMIT %(limit)s
     FOR UPDATE SKIP LOCKED
 )
+UPDATE {job}
+SET state = 'leased', worker = pg_backend_pid(), due_at = now() + make_interval(secs => %(lease)s), taken = taken + 1,
+    suspect = true
+WHERE position = ANY((
+    SELECT CASE WHEN max(taken) > 0 THEN ARRAY[min(position)] ELSE array_agg(position) END FROM ready
+)::bigint[])
 RETURNING position, taken, attempts, incompatible, created_at, uuid_send(event_id) AS event_id, event_type, topic,
-          partition, "offset", key, payload, headers
+          partition, "offset", key, payload, headers, queue
 
 -- name: parked_take_back
 -- Make leased events ready again if their lease has expired or their session has ended, for example in a crash.

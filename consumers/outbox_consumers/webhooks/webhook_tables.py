@@ -28,15 +28,10 @@ CONSUMER: Final = sql.WEBHOOKS_CONSUMER
 _INIT: Final = "run outboxctl inbox init --webhooks"
 
 
-def names(table: str) -> dict[str, str]:
-    """Return the names of the two webhook tables and the status view, all prefixed with `table`."""
-    return {kind: f"{table}_webhook_{kind}" for kind in ("endpoint", "attempt", "status")}
-
-
 def placeholders(table: str) -> dict[str, Composable]:
     """Return the identifiers and literals to substitute into the webhook SQL templates."""
     parts = {"consumer": Literal(CONSUMER), "this_database": SQL(sql.get("webhook_this_database").strip())}
-    return {kind: sql.table(name) for kind, name in names(table).items()} | parts
+    return {kind: sql.table(name) for kind, name in sql.webhook_names(table).items()} | parts
 
 
 @cache
@@ -51,7 +46,7 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
     def step(kind: str, name: str, statement: str, **parts: Composable) -> Step:
         return Step(kind, name, sql.compose(statement, table, **placeholders(table), **parts).decode())
 
-    endpoint, attempt, status = names(table).values()
+    endpoint, attempt, status = sql.webhook_names(table).values()
     by_endpoint, ready = (index_name(table, end) for end in ("webhook_by_endpoint", "job_webhook"))
     return (
         step("table", endpoint, "webhook_create_endpoint"),
@@ -66,7 +61,9 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
 
 def move_step(table: str) -> Step:
     """Return the step that lets this database send to the endpoints of the database that it replaces."""
-    return Step("database", f"of {names(table)['endpoint']}", compose("webhook_move", table).decode())
+    return Step(
+        "database", f"of {sql.webhook_names(table)['endpoint']}", compose("webhook_move", table).decode()
+    )
 
 
 def find_copied(conn: psycopg.Connection[Any], table: str) -> list[str]:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import struct
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from math import inf
 from typing import Final
 
@@ -224,10 +226,9 @@ def _with_stored_types(subscription: Subscription, groups: Sequence[StoredGroup]
 
 
 @dataclass(slots=True)
-class _DeliveredEvent:
-    deliveries: list[Delivery] = field(default_factory=list)
-    inbox_ids: set[bytes] = field(default_factory=set)
-    ids_of_earlier: set[bytes] = field(default_factory=set)  # the inbox ids of other events with its id
+class _Batch:
+    deliveries: defaultdict[bytes, list[Delivery]] = field(default_factory=lambda: defaultdict(list))
+    earlier: set[tuple[bytes, bytes]] = field(default_factory=set)  # outbox id and inbox id of earlier events
 
 
 class DeliveredEvents:
@@ -288,25 +289,24 @@ class DeliveredEvents:
         consumers = self._inbox.read_consumers(topics)
 
         result = Account()
-        for events in self._read_batches():
-            stored = self._inbox.read_entries(one for event in events.values() for one in event.inbox_ids)
-            for outbox_id in sorted(events):
-                event = events[outbox_id]
-                if event.deliveries:
-                    entries = [entry for one in event.inbox_ids for entry in stored.get(one, ())]
-                    id_reused = self._is_id_reused(event, entries)
-                    reason = account.decide(event.deliveries, entries, progress, id_reused=id_reused)
-                    unclaimed = account.decide_for_unclaimed(consumers, event.deliveries, entries)
-                    if unclaimed:
-                        at_others = [reason] if entries or id_reused else []
-                        reason = account.most_serious([*at_others, *unclaimed.values()])
-                    result.add(outbox_id, reason, event.deliveries, entries, unclaimed)
+        for batch in self._read_batches():
+            stored = self._inbox.read_entries(_inbox_ids(chain.from_iterable(batch.deliveries.values())))
+            for outbox_id, deliveries in sorted(batch.deliveries.items()):
+                entries = [entry for one in _inbox_ids(deliveries) for entry in stored.get(one, ())]
+                has_earlier = (outbox_id, deliveries[0].inbox_ids[0]) in batch.earlier
+                id_reused = has_earlier or self._are_outdated(entries)
+                reason = account.decide(deliveries, entries, progress, id_reused=id_reused)
+                unclaimed = account.decide_for_unclaimed(consumers, deliveries, entries) if consumers else {}
+                if unclaimed:
+                    at_others = [reason] if entries or id_reused else []
+                    reason = account.most_serious([*at_others, *unclaimed.values()])
+                result.add(outbox_id, reason, deliveries, entries, unclaimed)
         return result
 
-    def _is_id_reused(self, event: _DeliveredEvent, entries: Sequence[InboxEntry]) -> bool:
-        if event.deliveries[0].inbox_ids[0] in event.ids_of_earlier:
-            return True
-        return bool(entries) and all(entry.since.timestamp() < self.ids_valid_since for entry in entries)
+    def _are_outdated(self, entries: Sequence[InboxEntry]) -> bool:
+        if not entries or self.ids_valid_since == -inf:
+            return False
+        return all(entry.since.timestamp() < self.ids_valid_since for entry in entries)
 
     def _settled_kinds(self) -> list[tuple[Interest, bytes | None, str]]:
         """Return the interest, type and topic of each kind of record. Call this after all records are added.
@@ -321,21 +321,23 @@ class DeliveredEvents:
             kinds.append((Interest.NONE if is_for_others else interest, event_type, topic))
         return kinds
 
-    def _read_batches(self) -> Iterator[dict[bytes, _DeliveredEvent]]:
+    def _read_batches(self) -> Iterator[_Batch]:
         """Yield batches of events, keyed by outbox id. All records of an event are in the same batch."""
         kinds = self._settled_kinds()
-        events: dict[bytes, _DeliveredEvent] = {}
+        batch = _Batch()
         for bucket in self._spool.buckets(_SPOOLED.size):
             for outbox_id, first, second, earlier, kind, *numbers in map(_SPOOLED.unpack, bucket):
-                delivery = Delivery((first, second, outbox_id), *kinds[kind], *numbers)
-                event = events.setdefault(outbox_id, _DeliveredEvent())
+                delivery = Delivery._make(((first, second, outbox_id), *kinds[kind], *numbers))
                 if not earlier:
-                    event.deliveries.append(delivery)
-                    event.inbox_ids.update(delivery.inbox_ids)
+                    batch.deliveries[outbox_id].append(delivery)
                 elif delivery.interest is Interest.HANDLED:
-                    event.ids_of_earlier.add(first)
+                    batch.earlier.add((outbox_id, first))
 
-            if len(events) >= EVENTS_PER_QUERY:
-                yield events
-                events = {}
-        yield events
+            if len(batch.deliveries) >= EVENTS_PER_QUERY:
+                yield batch
+                batch = _Batch()
+        yield batch
+
+
+def _inbox_ids(deliveries: Iterable[Delivery]) -> set[bytes]:
+    return {inbox_id for delivery in deliveries for inbox_id in delivery.inbox_ids}

@@ -17,7 +17,6 @@ from outbox_consumers.application.topics import type_text
 from outbox_consumers.loop.application_command import rewind_command, with_django_settings
 from outbox_consumers.loop.stored_groups import StoredGroup
 from outbox_consumers.loop.unknown_types import rewind_time
-from outbox_pipeline.cli import status
 from outbox_pipeline.cli.consumer_database import InboxOptions
 from outbox_pipeline.cli.output import Lines
 
@@ -271,5 +270,7 @@ def _ignore_advice(types: Collection[bytes | None]) -> str:
 def finding_lines(findings: Iterable[Finding]) -> Lines:
     """Yield the findings as `status` shows them, each after an empty line."""
     for finding in findings:
+        from outbox_pipeline.cli import status  # it loads the whole watch
+
         yield ""
         yield from status.finding_lines(finding)

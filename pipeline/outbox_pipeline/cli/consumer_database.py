@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import psycopg
@@ -18,18 +18,20 @@ from psycopg.conninfo import conninfo_to_dict
 
 from outbox_connectors.errors import AccessDenied, OutboxError, Refused, UsageError
 from outbox_connectors.shared.text.masking import Secret
-from outbox_consumers import RecordLayout, application, sql
-from outbox_consumers.application.topics import group_of, receiver_of
+from outbox_consumers import RecordLayout, sql
 from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_incomplete, inbox_missing
-from outbox_consumers.loop.consumer_name import ConsumerName
 from outbox_consumers.records.subscription import Interest, Subscription
-from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli import project_of
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.cli.secret_options import GIVEN_DSN, consumer_dsn, dsn_option, without_secrets
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.postgres import trust
+
+# Without MODULE:APP, a command does not need the code that runs consumers.
+if TYPE_CHECKING:
+    from outbox_consumers import application
+    from outbox_consumers.loop.consumer_name import ConsumerName
 
 
 def inbox_table(context: click.Context, parameter: click.Parameter, given: str) -> str:
@@ -54,6 +56,8 @@ table_option = click.option(
 
 def load_application(reference: str) -> application.Application:
     """Load MODULE:APP, looking in the current folder first."""
+    from outbox_consumers import application
+
     sys.path.insert(0, str(Path.cwd()))
     return application.load(reference)
 
@@ -87,7 +91,7 @@ def connect(dsn: str, command: str, table: str) -> Connection:
     )
     try:
         names = [*sql.tables(table).values(), sql.table(f"{table}_worker")]
-        names += map(sql.table, webhook_tables.names(table).values())
+        names += map(sql.table, sql.webhook_names(table).values())
         if untrusted := trust.find_untrusted(conn, [name.as_string(None) for name in names]):
             first = untrusted[0]
             remedy = f"connect as that role if it is the consumer's. Otherwise, {first.remedy}"
@@ -301,6 +305,9 @@ def _load_consumer(inbox: str, *, needs_topics: bool) -> AuditedConsumer:
     if not _REFERENCE.fullmatch(inbox):
         dsn = Secret(consumer_dsn(inbox, "--inbox"))
         return AuditedConsumer(dsn, DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS), inbox)
+
+    from outbox_consumers.application.topics import group_of, receiver_of
+
     app = _load_quietly(inbox)
     receiver = receiver_of(app)
     group = None if receiver is None else group_of(receiver)

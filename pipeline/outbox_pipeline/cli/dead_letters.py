@@ -7,13 +7,15 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from itertools import chain
+from typing import Any, Final
+from uuid import UUID
 
 import click
 import psycopg
 
 from outbox_connectors.errors import AccessDenied, Failed, Refused, UsageError
-from outbox_connectors.shared.text.formatting import count
+from outbox_connectors.shared.text.formatting import RunningTotal, count
 from outbox_consumers.failures import administration, dead_letter, parked
 from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import inbox_incomplete, inbox_missing
@@ -21,8 +23,9 @@ from outbox_pipeline.cli import Invocation, consumer_database, options, output, 
 from outbox_pipeline.cli.consumer_database import InboxTarget, pass_inbox
 from outbox_pipeline.cli.options import Entries, FiniteRange, dry_run_option, moment, yes_option
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.relay import dead_letters as unpublishable
 from outbox_pipeline.servers import Connection
+
+ROWS_AT_ONCE: Final = 20_000
 
 _OPTIONS = (
     click.option("--parked", is_flag=True, help="Select parked events instead of dead letters."),
@@ -67,14 +70,27 @@ class _Selection:
             return administration.find(self.conn, wanted, self.table, (dead_letter.PARKED,))
         return administration.find(self.conn, wanted, self.table)
 
-    def find_to_change(self) -> Entries:
-        """Return the selected events. Raises Refused if --key matches events from several topics."""
-        found = self.find()
+    def pages_to_change(self) -> Iterator[Entries]:
+        """Yield the selected events in pages. Raises Refused if --key matches events from several topics."""
         if self.wanted.key is not None:
             unlimited = replace(self, wanted=replace(self.wanted, limit=None))
-            matching = found if self.wanted.limit is None else unlimited.find()
-            _require_one_aggregate({entry["topic"] for entry in matching}, "topics", "--topic")
-        return found
+            topics = {entry["topic"] for page in unlimited.pages() for entry in page}
+            _require_one_aggregate(topics, "topics", "--topic")
+        return self.pages()
+
+    def pages(self) -> Iterator[Entries]:
+        rest, read = self, 0
+        while True:
+            left = ROWS_AT_ONCE if self.wanted.limit is None else self.wanted.limit - read
+            page = rest.find(min(ROWS_AT_ONCE, left))
+            if page:
+                yield page
+
+            read += len(page)
+            if len(page) < ROWS_AT_ONCE or read == self.wanted.limit:
+                return
+            output.print_progress(RunningTotal(f"{count(read, self.noun)} so far"))
+            rest = replace(self, wanted=replace(self.wanted, after=page[-1]["cursor"]))
 
     def read_list(self) -> CommandResult:
         found, more = options.read_page(self.find, self.wanted.limit)
@@ -95,9 +111,13 @@ class _Selection:
         )  # reads the payloads, so it needs the session
         return CommandResult(None, (), notes=more)
 
-    def changed(self, found: Entries, done: str, dry_run: bool) -> CommandResult:
-        line = f"{count(len(found), self.noun)} {'would be ' if dry_run else ''}{done}"
-        return CommandResult({done: [str(x["event_id"]) for x in found], "applied": not dry_run}, [line])
+    def changed(self, ids: list[str], done: str, dry_run: bool) -> CommandResult:
+        line = f"{count(len(ids), self.noun)} {'would be ' if dry_run else ''}{done}"
+        return CommandResult({done: ids, "applied": not dry_run}, [line])
+
+
+def _ids(entries: Iterable[dict[str, Any]]) -> list[str]:
+    return [str(entry["event_id"]) for entry in entries]
 
 
 def _require_one_aggregate(places: set[str], noun: str, option: str) -> None:
@@ -192,22 +212,32 @@ def retry(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
     """
     if selection.parked:
         return _retry_parked(selection, rate, dry_run)
+
+    ids: list[str] = []
     with selection.conn.transaction():
-        found = selection.find_to_change()
-        if not dry_run and found:
-            found = administration.retry(selection.conn, found, selection.table, rate)
-    return selection.changed(found, "retried", dry_run)
+        for page in selection.pages_to_change():
+            ids += _ids(
+                page
+                if dry_run
+                else administration.retry(selection.conn, page, selection.table, rate, len(ids))
+            )
+    return selection.changed(ids, "retried", dry_run)
 
 
 def _retry_parked(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
     if rate:
         raise UsageError("--rate and --parked cannot be used together", remedy="limit the events with --max")
-    with selection.conn.transaction():
-        events = selection.find_to_change()
-        retried = parked.Retried(events) if dry_run else parked.retry(selection.conn, events, selection.table)
 
-    notes = [output.warning_line(retried.describe_waiting())] if retried.awaited else []
-    return replace(selection.changed(list(retried.entries), "retried", dry_run), notes=notes)
+    ids: list[str] = []
+    awaited: list[UUID] = []
+    with selection.conn.transaction():
+        for page in selection.pages_to_change():
+            retried = parked.Retried(page) if dry_run else parked.retry(selection.conn, page, selection.table)
+            ids += _ids(retried.entries)
+            awaited += retried.awaited
+
+    notes = [output.warning_line(parked.Retried((), awaited).describe_waiting())] if awaited else []
+    return replace(selection.changed(ids, "retried", dry_run), notes=notes)
 
 
 @dead_letters.command()
@@ -223,16 +253,22 @@ def discard(invocation: Invocation, selection: _Selection, yes: bool, dry_run: b
 
     If --key matches events from several topics, the command exits with code 7. Add --topic to choose one.
     """
-    events = selection.find_to_change()
-    if events and not dry_run:
-        question = f"Delete {count(len(events), selection.noun)} permanently? No handler will run."
+    if dry_run:
+        return selection.changed(_ids(chain.from_iterable(selection.pages_to_change())), "discarded", dry_run)
+
+    # Events that fail while the question is open must stay.
+    counted = {(entry["kind"], entry["position"]) for page in selection.pages_to_change() for entry in page}
+    if counted:
+        question = f"Delete {count(len(counted), selection.noun)} permanently? No handler will run."
         invocation.confirm(question, "dead-letters discard", yes=yes)
-        with selection.conn.transaction():
-            if selection.parked:
-                events = parked.discard(selection.conn, events, selection.table)
-            else:
-                events = administration.discard(selection.conn, events, selection.table)
-    return selection.changed(events, "discarded", dry_run)
+
+    ids: list[str] = []
+    delete = parked.discard if selection.parked else administration.discard
+    with selection.conn.transaction():
+        for page in selection.pages():
+            confirmed = [entry for entry in page if (entry["kind"], entry["position"]) in counted]
+            ids += _ids(delete(selection.conn, confirmed, selection.table))
+    return selection.changed(ids, "discarded", dry_run)
 
 
 @contextmanager
@@ -331,6 +367,8 @@ def list_rows(
     invocation: Invocation, event_id: str | None, key: str | None, size: int, after: str | None
 ) -> CommandResult:
     """List dead letters with their causes, oldest failure first."""
+    from outbox_pipeline.relay import dead_letters as unpublishable
+
     cursor = options.cursor_numbers(after or "0-0", 2)
     with invocation.open_pipeline() as pipeline:
         find = partial(
@@ -394,6 +432,8 @@ def _change(
     dry_run: bool,
     yes: bool,
 ) -> CommandResult:
+    from outbox_pipeline.relay import dead_letters as unpublishable
+
     if not (event_id or key or every):
         raise UsageError("no dead letters are selected", remedy="pass --id, --key or --all")
     with invocation.open_pipeline() as pipeline:

@@ -80,7 +80,7 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
         with consumer_database.open_inbox_session(app.dsn.value, "check", app.table) as conn:
             has_inbox = not schema.find_missing_tables(conn, [app.table])
             in_pipeline = _pipeline_topics(app, invocation.definition_for_logins)
-            rehearsal = rehearse(app, conn if has_inbox else None, last, in_pipeline)
+            rehearsal = rehearse(app, conn if has_inbox else None, last, in_pipeline, output.print_progress)
             own = groups_of(app.name, read_groups(conn, app.table)) if has_inbox else []
             name = _examine_name(app, conn, reference) if has_inbox else None
             old_events = {} if name else find_old_events(app, own)

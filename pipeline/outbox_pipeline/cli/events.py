@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -18,6 +18,7 @@ from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.record import HEADERS, JsonText, OutboxEvent
 from outbox_connectors.shared.service.standard_output import reader_gone
+from outbox_connectors.shared.text.escaping import json_text
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.output import NOTHING, CommandResult, Lines
@@ -196,7 +197,8 @@ def tail(
     characters are escaped, and bytes that are not UTF-8 are shown as hex. Press Ctrl-C to stop. If the output
     pipe is closed, for example by `head`, tail exits at the next record. The exit code is 0 in both cases.
 
-    With --json, each record is printed as one JSON object per line.
+    With --json, each record is printed as one JSON object per line. A number that a float would round is
+    printed as a string.
     """
     definition = invocation.load_definition()
     kafka, pattern = definition.kafka, _pattern(definition, topics, aggregates)
@@ -207,17 +209,11 @@ def tail(
             output.print_progress(
                 _beginning(found, ", ".join((*topics, *aggregates)) or kafka.topic, from_beginning)
             )
-            for record in topic_reader.read_arrivals(
+            for arrivals in topic_reader.read_arrivals(
                 reader, pattern, limit=limit, timeout_seconds=timeout_seconds
             ):
-                arrived = replace(
-                    record, headers=tuple((names.get(key, key), value) for key, value in record.headers)
-                )
-                line = "  ".join(topic_reader.row(arrived))
-                invocation.show(
-                    CommandResult(topic_reader.document(arrived), [line], streamed=True, verbatim=True)
-                )
-                shown += 1
+                output.print_records(_line(arrived, names, as_json=invocation.json) for arrived in arrivals)
+                shown += len(arrivals)
                 if reader_gone():
                     return NOTHING
     except KeyboardInterrupt:
@@ -228,10 +224,23 @@ def tail(
     return NOTHING
 
 
+def _line(arrived: topic_reader.Arrival, names: Mapping[str, str], *, as_json: bool) -> str:
+    if names:
+        arrived = replace(
+            arrived, headers=tuple((names.get(key, key), value) for key, value in arrived.headers)
+        )
+    return (
+        json_text(topic_reader.document(arrived), indent=None)
+        if as_json
+        else "  ".join(topic_reader.row(arrived))
+    )
+
+
 def _contract_names(definition: Definition) -> dict[str, str]:
-    """Map the pipeline's header names to the standard names, for example eventType to event_type."""
+    """Map the pipeline's own header names to the standard names, for example eventType to event_type."""
     by_column = {definition.outbox.column(name): name for name in HEADERS}
-    return {placed.name: by_column.get(placed.column, placed.name) for placed in headers_of(definition)}
+    names = {placed.name: by_column.get(placed.column, placed.name) for placed in headers_of(definition)}
+    return {own: standard for own, standard in names.items() if own != standard}
 
 
 def _pattern(definition: Definition, topics: tuple[str, ...], aggregates: tuple[str, ...]) -> re.Pattern[str]:

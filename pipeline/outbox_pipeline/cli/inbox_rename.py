@@ -76,7 +76,7 @@ def rename_(
             invocation.confirm(f"Let {app.name} take over from {former_name}?", "this change", yes=yes)
         output.print_progress("moving the rows, in one transaction")
         if is_split:
-            split(app, conn, plan)
+            split(app, conn, plan, output.print_progress)
         else:
             rename(app, conn, plan)
 

@@ -142,6 +142,11 @@ def show(result: CommandResult, *, as_json: bool) -> None:
     _print(result.notes)
 
 
+def print_records(lines: Iterable[str]) -> None:
+    """Print lines of data on stdout with a single write."""
+    click.echo("\n".join(map(escaped, lines)))
+
+
 def _as_invoked(line: str | Line) -> str | Line:
     return as_invoked(line) if isinstance(line, str) else replace(line, text=as_invoked(line.text))
 

@@ -83,7 +83,7 @@ def rewind_(
     )
     with (
         consumer_database.open_inbox_session(app.dsn.value, "rewind", app.table) as conn,
-        open_topics(consumer) as topics,
+        open_topics(consumer, output.print_progress) as topics,
     ):
         plan = rewind.plan_rewind(consumer, topics, conn, request)
         with conn.transaction(force_rollback=True):

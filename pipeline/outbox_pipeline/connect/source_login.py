@@ -14,11 +14,11 @@ from urllib.parse import urlsplit
 
 import psycopg
 
-from outbox_connectors.checks.value_rules import is_local
 from outbox_connectors.connector.changes import server_of
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.clients.local_host import is_local
 from outbox_connectors.shared.clients.postgres_connection import TlsCheckFailed
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect import answers, identity, source_server

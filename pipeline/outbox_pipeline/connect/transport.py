@@ -17,10 +17,10 @@ import requests
 from requests.adapters import HTTPAdapter
 from requests.auth import AuthBase, HTTPBasicAuth
 
-from outbox_connectors.checks.value_rules import is_local
 from outbox_connectors.connector.harmless_values import shown_message
 from outbox_connectors.definition import Connect, ConnectAuth, ManagedBy
 from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Refused, Unreachable
+from outbox_connectors.shared.clients.local_host import is_local
 from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.service.deadline_reader import DeadlineReader
 from outbox_connectors.shared.text.masking import without_passwords

@@ -18,7 +18,7 @@ from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition, Encoding, Kafka, RowPolicy
 from outbox_connectors.errors import Unreachable
-from outbox_connectors.shared.text.formatting import RunningTotal, duration
+from outbox_connectors.shared.text.formatting import describe_reading
 from outbox_pipeline.reconciliation import doubt, expiry, kept_rows
 from outbox_pipeline.reconciliation.checkpoint import (
     MAX_BIGINT,
@@ -147,14 +147,6 @@ def poll_until(
             sent_at = now
         time.sleep(POLL_SECONDS)
         yield
-
-
-def describe_reading(done: int, total: int, seconds: float) -> RunningTotal:
-    """Return a progress message with an estimate of the remaining time. Pure."""
-    left = duration(seconds * (total - done) / done)
-    return RunningTotal(
-        f"compared {done:,} of {total:,} records ({100 * done // total} %), about {left} left"
-    )
 
 
 def _read_ahead(reading: Iterator[Batches]) -> Generator[Batches, None, None]:
@@ -376,7 +368,7 @@ class Round:
         total = sum(map(len, unread.values()))
         done = sum(self._progress(partition).offset - offsets.start for partition, offsets in unread.items())
         if 0 < done < total:
-            self.on_progress(describe_reading(done, total, seconds))
+            self.on_progress(describe_reading("compared", done, total, seconds))
 
     def _unread(self, target: Mark) -> dict[Partition, range]:
         unread = {}

@@ -19,21 +19,20 @@ from __future__ import annotations
 
 from dataclasses import replace
 from threading import Event
+from typing import TYPE_CHECKING
 
 import psycopg
 
 from outbox_connectors.definition import Definition
-from outbox_pipeline.relay import admission
-from outbox_pipeline.relay.health import MetricSource, MonitoredRelay, RelayCounters, serve_health
 from outbox_pipeline.relay.settings import OnPoison, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
-from outbox_pipeline.relay.worker import RelayWorker
-from outbox_pipeline.relay.worker_processes import supervise
-from outbox_pipeline.relay.worker_session import read_highest_position
 from outbox_pipeline.servers import OnProgress, postgres
 from outbox_pipeline.servers.postgres import outbox_shape
 
-__all__ = ["OnPoison", "RelayCounters", "RelaySettings", "run"]
+if TYPE_CHECKING:
+    from outbox_pipeline.relay.health import MetricSource, RelayCounters
+
+__all__ = ["OnPoison", "RelaySettings", "run"]
 
 
 def run(
@@ -60,6 +59,13 @@ def run(
     outbox. Raises Unreachable if a server is unavailable at startup or the port is in use. If a server
     becomes unavailable later, the relay waits for it.
     """
+    # Imported here, because many commands need a module of this package, but no worker.
+    from outbox_pipeline.relay import admission
+    from outbox_pipeline.relay.health import MonitoredRelay, serve_health
+    from outbox_pipeline.relay.worker import RelayWorker
+    from outbox_pipeline.relay.worker_processes import supervise
+    from outbox_pipeline.relay.worker_session import read_highest_position
+
     try:
         with postgres.connect_as_admin(definition, "outboxctl relay", waits_for_locks=True) as conn:
             stripes = admission.check_start(conn, definition, on_progress)

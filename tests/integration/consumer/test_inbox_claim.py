@@ -263,6 +263,8 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         "concurrently": composing.SQL("CONCURRENTLY"),
         "find": composing.SQL("SELECT"),
         "create": composing.SQL("NULL"),
+        "remove": composing.SQL("SELECT"),
+        "failure": composing.Literal("x"),
         **dict.fromkeys(("parked", "parked_name", "job_name", "suffix"), composing.Literal("x")),
         **dict.fromkeys(("group_name", "position_name", "name"), composing.Literal("x")),
     }

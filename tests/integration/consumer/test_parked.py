@@ -19,7 +19,7 @@ from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy, Timeouts
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.dead_letter import DeadLetterFilter
-from outbox_consumers.failures.parked import Parked
+from outbox_consumers.failures.parked import Parked, ParkedEvent
 from outbox_consumers.failures.process_crashes import ProcessCrashes
 from outbox_consumers.handlers.routes import OnFailure, Route, Routes
 from outbox_consumers.handlers.silent_connections import shut_down
@@ -33,6 +33,11 @@ from support.secret_files import from_file
 from support.waiting import until
 
 PARKED = Parked("billing", "inbox", USUAL, None)
+
+
+def take_one(conn: psycopg.Connection) -> ParkedEvent | None:
+    PARKED.sort(conn)
+    return next(iter(PARKED.take(conn, 1)), None)
 
 
 def outboxctl(dsn: str, command: str, code: int = 0) -> None:
@@ -100,7 +105,7 @@ def test_an_event_whose_retries_keep_crashing_the_consumer_becomes_a_dead_letter
         for number in 1, 2:
             PARKED.park(OwnStatements(conn), Event("Placed", {"n": number}, key="k", offset=number))
         for crashes in range(3):
-            taken = PARKED.take(conn)
+            taken = take_one(conn)
             assert taken is not None
             assert (taken.event.data["n"], taken.crashes) == (1, crashes)
             conn.execute("UPDATE inbox_job SET due_at = now()")
@@ -136,9 +141,9 @@ def test_an_event_being_retried_can_be_taken_over_when_its_consumer_disconnects(
         schema.apply(conn, schema.steps())
         PARKED.park(OwnStatements(conn), routed("k"))
         with database.connect() as crashing:
-            assert PARKED.take(crashing) is not None
-            assert PARKED.take(conn) is None
-        taken = until(lambda: PARKED.take(conn))
+            assert take_one(crashing) is not None
+            assert take_one(conn) is None
+        taken = until(lambda: take_one(conn))
     assert taken is not None
     assert taken.crashes == 1
 
@@ -239,7 +244,7 @@ def test_an_event_awaiting_retry_blocks_only_unexpired_events_with_the_same_key(
     with database.connect() as conn:
         schema.apply(conn, schema.steps())
         DurableInbox("billing").put(conn, "Placed", allow_autocommit=True)
-        assert PARKED.take(conn) is None
+        assert take_one(conn) is None
         for key in "k", "":
             PARKED.park(OwnStatements(conn), routed(key))
         same, *others = routed("k"), routed("k", Routes().stale), routed("other"), routed("")
@@ -262,7 +267,7 @@ def test_taking_the_next_event_to_retry_reads_few_rows_even_with_a_long_queue(
             PARKED.park(OwnStatements(conn), routed("long"), delay=3600)
             for key in *["long"] * 1900, "short":
                 PARKED.park(OwnStatements(conn), routed(key))
-        taken = PARKED.take(conn)
+        taken = take_one(conn)
         assert taken is not None
         PARKED.postpone(OwnStatements(conn), taken, 1, LookupError(), 0)
         if analyzed:
@@ -271,7 +276,7 @@ def test_taking_the_next_event_to_retry_reads_few_rows_even_with_a_long_queue(
             [(before,)] = conn.execute(rows_read)
             for key in "short", "long":
                 assert len(PARKED.find_waiting(OwnStatements(conn), [routed(key), routed("free")])) == 1
-                taken = PARKED.take(conn)
+                taken = take_one(conn)
                 assert taken is not None
                 assert (taken.event.key, run(OwnStatements(conn), PARKED.remove_steps(taken))) == (key, True)
                 conn.execute("UPDATE inbox_job SET due_at = now() WHERE position = 1")

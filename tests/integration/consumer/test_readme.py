@@ -11,7 +11,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from fixtures.consumer import Bench
+from fixtures.consumer import Bench, running
 from support import pages
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
@@ -78,3 +78,19 @@ def test_guide_for_starting_without_kafka_runs_a_job_as_written(bench: Bench, tm
         finally:
             worker.terminate()
     assert bench.query("SELECT * FROM invoice") == [("42", 99)]
+
+
+def test_the_batch_handlers_of_the_guide_run_as_written(bench: Bench) -> None:
+    app = bench.app()
+    for code in pages.code("how-to/consume", "python"):
+        if code.startswith("@app.batch_handler"):
+            exec(code, {"app": app})
+    bench.run("CREATE TABLE page_view (page text); CREATE TABLE cart_log (cart text, change text)")
+    for kind in ("CartFilled", "PageViewed", "CartEmptied"):
+        bench.send({}, kind=kind, key="k")
+    bench.flush()
+
+    with running(app):
+        until(lambda: app.counters.processed == 3)
+    assert bench.query("SELECT * FROM page_view") == [("k",)]
+    assert bench.query("SELECT * FROM cart_log") == [("k", "CartFilled"), ("k", "CartEmptied")]

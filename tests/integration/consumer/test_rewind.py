@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import UUID, uuid4
@@ -14,6 +15,7 @@ from outbox_consumers import Consumer, DurableInbox, Event, Reject
 from outbox_consumers.application import rewind
 from outbox_consumers.application.topics import open_topics
 from outbox_consumers.inbox import retention
+from outbox_consumers.loop import consumer_topics
 from support import pages
 from support.kafka_admin import administrator
 from support.named_application import ApplicationCommands
@@ -230,3 +232,17 @@ def test_rewind_explains_an_invalid_time_event_type_topic_or_table(
     assert "did you mean Placed?" in on_app(app, f"{to(HOUR)} --forget Plaecd", 2)
     assert "no topic matches" in on_app(handling(bench, "Placed", topics=["^absent"]), to(HOUR), 1)
     assert "outboxctl inbox init" in on_app(handling(bench, "Placed", table="absent"), to(HOUR), 1)
+
+
+@pytest.mark.parametrize("command", ["check billing:app", f"{to(HOUR)} --dry-run"], ids=["check", "rewind"])
+def test_only_a_long_read_shows_its_progress(
+    bench: Bench, on_app: ApplicationCommands, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    bench.send_many(5)
+    consume(handling(bench, "Placed"), 5)
+
+    for quiet_seconds, is_shown in ((PATIENCE_SECONDS, False), (0, True)):
+        monkeypatch.setattr(consumer_topics, "QUIET_SECONDS", quiet_seconds)
+        assert (
+            bool(re.search(r"read \d of 5 records", on_app(handling(bench, "Placed"), command))) == is_shown
+        )

@@ -203,7 +203,8 @@ def test_a_handler_shared_by_several_event_types_creates_one_span_per_batch(
     assert route is routes.find(b"Placed") is routes.find(b"Moved")
     for first in ("Moved", "Placed"):
         events = [Event(first), Event("Moved")]
-        route.prepare(events)
+        for event in events:
+            route.prepare([event])
         stack = MiddlewareStack(Attempt(events))
         run_blocking(stack.enter(route.middleware))
         run_blocking(stack.leave(None))

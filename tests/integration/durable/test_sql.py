@@ -103,6 +103,8 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         **(webhook_tables.placeholders("inbox") if name.startswith("webhook_") else {}),
         "entries": composing.SQL(sql.get("account_read")).format(**sql.tables("inbox")),
         "sample": BlockSample(1).clause,
+        "remove": composing.SQL(sql.get("parked_remove")).format(**sql.tables("inbox")),
+        "failure": composing.Literal("x"),
         "index": composing.Identifier("x"),
         "role": composing.Identifier("x"),
     }

@@ -46,7 +46,7 @@ def test_topic_reading_resumes_after_kafka_returns_an_empty_broker_list(
         producer.produce(pipeline_name, value)
         assert producer.flush(PATIENCE_SECONDS) == 0
         return [
-            one.value for one in read_arrivals(reader, pattern, limit=1, timeout_seconds=PATIENCE_SECONDS)
+            one.value for (one,) in read_arrivals(reader, pattern, limit=1, timeout_seconds=PATIENCE_SECONDS)
         ]
 
     with kafka_proxy(stack.kafka) as proxy:

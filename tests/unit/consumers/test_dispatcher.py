@@ -37,7 +37,7 @@ def test_consumer_offsets_do_not_advance_past_a_failed_or_cancelled_handler_call
             raise error
 
     tables: Any = Mock(counters=ConsumerCounters())
-    tables.triage.return_value = Lookup(0.0, set(), set())
+    tables.triage.return_value = Lookup(0.0, (), set(), set())
     tables.is_any_claimed.return_value = False
     with closing(Executor()) as executor:
         dispatcher = Dispatcher(

@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outbox_connectors.definition import CaptureShard
+from outbox_connectors.shared.text.formatting import describe_reading
 from outbox_pipeline.reconciliation import Outcome, ReasonCode, stored_form
 from outbox_pipeline.reconciliation.checkpoint import (
     MAX_BIGINT,
@@ -23,7 +24,6 @@ from outbox_pipeline.reconciliation.checkpoint import (
 )
 from outbox_pipeline.reconciliation.expiry import PartitionProgress, RecordDigest
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.rounds import describe_reading
 from outbox_pipeline.reconciliation.rows import confirmed
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
 from outbox_pipeline.servers.state.format_number import UnknownFormat
@@ -62,7 +62,7 @@ def test_summarizing_outbox_row_numbers_as_ranges_splits_them_at_the_widest_gaps
 
 
 def test_reconciliation_progress_message_includes_the_remaining_time() -> None:
-    line = describe_reading(1_000_000, 4_000_000, seconds=30.0)
+    line = describe_reading("compared", 1_000_000, 4_000_000, seconds=30.0)
     assert line == "compared 1,000,000 of 4,000,000 records (25 %), about 1 min 30 s left"
 
 

@@ -146,3 +146,8 @@ def test_tail_json_stays_valid_for_lone_surrogates_and_nan(value: bytes) -> None
     line = json_text(topic_reader.document(arrived(value)))
     assert line.encode()
     json.loads(line, parse_constant=pytest.fail)
+
+
+def test_tail_json_never_rounds_a_number() -> None:
+    shown = topic_reader.document(arrived(b"[19.90, 1e2, 12345678901234567890.123456789]"))
+    assert shown["payload"] == [19.9, 100.0, "12345678901234567890.123456789"]

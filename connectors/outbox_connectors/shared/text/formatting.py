@@ -57,3 +57,9 @@ class RunningTotal(str):
     """A progress line that replaces the previous one, such as the number of rows sent so far."""
 
     __slots__ = ()
+
+
+def describe_reading(verb: str, done: int, total: int, seconds: float) -> RunningTotal:
+    """Say how many records were processed in `seconds`, and estimate the remaining time."""
+    left = duration(seconds * (total - done) / done)
+    return RunningTotal(f"{verb} {done:,} of {total:,} records ({100 * done // total} %), about {left} left")

@@ -12,11 +12,11 @@ from importlib.util import find_spec
 from typing import ClassVar
 from urllib.parse import urlsplit
 
-from outbox_connectors.checks.value_rules import is_local
 from outbox_connectors.definition import Definition, RabbitMQ
 from outbox_connectors.errors import UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import OutboxEvent
+from outbox_connectors.shared.clients.local_host import is_local
 from outbox_pipeline.destinations.protocol import (
     NEED_KAFKA,
     Destination,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import re
 import time
 import uuid
@@ -15,8 +16,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from decimal import Decimal
 from functools import partial
-from typing import Any, Final, Self
+from typing import Any, Final, Self, cast
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
@@ -72,7 +74,10 @@ class Arrival:
 
     def header(self, name: str) -> str | None:
         """Return the first header with this name as text, or None if it is absent or null."""
-        return next((text(value) for key, value in self.headers if key == name), None)
+        for key, value in self.headers:
+            if key == name:
+                return text(value)
+        return None
 
 
 def arrival(message: Message) -> Arrival:
@@ -86,7 +91,7 @@ def arrival(message: Message) -> Arrival:
         written_at=_moment(milliseconds) if timestamp_type else None,
         key=_bytes(message.key()),
         value=_bytes(message.value()),
-        headers=tuple((name, _bytes(value)) for name, value in headers or ()),
+        headers=cast("Any", tuple(headers or ())),  # the values of a received record are never str
         unreadable_headers=headers is None,
     )
 
@@ -140,23 +145,31 @@ def _payload(value: bytes | None) -> Any:
 
 def _json_or_text(value: str | None) -> Any:
     """Parse text as JSON, or return it unchanged if it is not strictly valid JSON (for example, NaN)."""
-    with contextlib.suppress(ValueError, RecursionError):
-        parsed = None if value is None else json.loads(value)
+    with contextlib.suppress(ValueError, RecursionError, ArithmeticError):
+        parsed = None if value is None else json.loads(value, parse_float=_exact_number)
         json.dumps(parsed, allow_nan=False)  # only a check: raises ValueError for NaN and Infinity
         return parsed
     return value
 
 
+def _exact_number(text: str) -> float | str:
+    """Parse a number, or keep it as text if a float would round it."""
+    number = float(text)
+    return number if not math.isfinite(number) or Decimal(repr(number)) == Decimal(text) else text
+
+
 def row(arrived: Arrival) -> tuple[str, str, str, str, str, str]:
     """Format a record as terminal-safe table cells: time, topic, key, event type, id and payload."""
-    written = arrived.written_at.isoformat() if arrived.written_at else "(no time)"
+    at = arrived.header("occurred_at") or (
+        arrived.written_at.isoformat() if arrived.written_at else "(no time)"
+    )
     if arrived.unreadable_headers:
         event_type = f"({UNREADABLE})"
     else:
         event_type = escaped(arrived.header("event_type") or "(no type)")
 
     return (
-        escaped(arrived.header("occurred_at") or written),
+        escaped(at),
         escaped(arrived.topic),
         "(no key)" if arrived.key is None else escaped(text(arrived.key) or ""),
         event_type,
@@ -329,8 +342,8 @@ def read_arrivals(
     *,
     limit: int | None = None,
     timeout_seconds: float | None = None,
-) -> Iterator[Arrival]:
-    """Yield records as they arrive, stopping after `limit` records or `timeout_seconds`.
+) -> Iterator[list[Arrival]]:
+    """Yield the records that arrive together, stopping after `limit` records or `timeout_seconds`.
 
     New topics are discovered within REFRESH_SECONDS and read from the beginning. Keeps waiting if a broker is
     unavailable, but raises Unreachable if it rejects the client.
@@ -338,9 +351,9 @@ def read_arrivals(
     began = refreshed_at = time.monotonic()
     count = 0
     while timeout_seconds is None or time.monotonic() - began < timeout_seconds:
-        for arrived in reader.read(READ_SECONDS):
-            yield arrived
-            count += 1
+        if arrivals := reader.read(READ_SECONDS)[: None if limit is None else limit - count]:
+            yield arrivals
+            count += len(arrivals)
             if count == limit:
                 return
         if time.monotonic() - refreshed_at >= REFRESH_SECONDS:
