@@ -17,7 +17,6 @@ from uuid import UUID
 import psycopg
 from confluent_kafka import Consumer as KafkaConsumer
 from confluent_kafka import Message
-from faststream.kafka import KafkaBroker, KafkaMessage
 
 from benchmarks import consumers, load
 from benchmarks.consumer_program import DSN, EFFECT, NAME, RECORD_ID, SETTINGS, kafka, text
@@ -28,15 +27,15 @@ from outbox_consumers import Consumer, Event
 
 WAIT_SECONDS, CONCURRENCY, CONNECTIONS, KEYS = 0.05, 50, 10, 1000
 WORK = Work("consumer: handlers that wait 50 ms, 50 at once", "events/s")
-BY_HAND, FASTSTREAM = "an asyncio loop, no offsets", "FastStream, no order, ack first"
-GOALS = consumers.also_distant(Goal(WORK, BY_HAND, at_least=0.9), Goal(WORK, FASTSTREAM, at_least=1))
+BY_HAND = "an asyncio loop, no offsets"
+GOALS = consumers.also_distant(Goal(WORK, BY_HAND, at_least=0.9))
 
 Handle: TypeAlias = Callable[[str, str, str], Awaitable[None]]  # id, key, payload
 
 
 def measure(bench: Bench) -> list[Figure]:
     events = bench.events(4000)
-    variants = {name: (WORKING_TREE, (__name__, name)) for name in (OURS, BY_HAND, FASTSTREAM)}
+    variants = {name: (WORKING_TREE, (__name__, name)) for name in (OURS, BY_HAND)}
     return consumers.compared(
         bench, WORK, variants, load.filled_topic(bench.servers, events, 1, KEYS), events
     )
@@ -78,20 +77,6 @@ async def _by_hand(topic: str) -> None:
                 tasks.create_task(one(message))
 
 
-async def _faststream(topic: str) -> None:
-    broker = KafkaBroker(kafka()["bootstrap.servers"], logger=None)
-
-    # Within one partition, FastStream runs handlers at once only if it acknowledges before they run.
-    @broker.subscriber(topic, group_id=NAME, auto_offset_reset="earliest", max_workers=CONCURRENCY)
-    async def placed(message: KafkaMessage) -> None:
-        record: Any = message.raw_message
-        await handle(str(message.headers["id"]), text(record.key), text(record.value))
-
-    async with _by_hand_handler() as handle, broker:
-        await broker.start()
-        await asyncio.Event().wait()
-
-
 async def _ours(topic: str) -> None:
     app = Consumer(
         NAME, kafka=kafka(), dsn=DSN, topics=[topic], concurrency=CONCURRENCY, pool_size=CONNECTIONS
@@ -106,4 +91,4 @@ async def _ours(topic: str) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run({BY_HAND: _by_hand, OURS: _ours, FASTSTREAM: _faststream}[sys.argv[1]](sys.argv[2]))
+    asyncio.run({BY_HAND: _by_hand, OURS: _ours}[sys.argv[1]](sys.argv[2]))

@@ -30,7 +30,6 @@ FROM generate_series(1, %s)
 """
 _TEXT = json.dumps(PAYLOAD)
 _HEADERS = [
-    ("event_type", b"OrderPlaced"),
     ("event_version", b"1"),
     ("occurred_at", b"2026-01-01T12:00:00.000000Z"),
     *((name, b"") for name in ("traceparent", "correlation_id", "causation_id")),
@@ -60,9 +59,9 @@ def committed(conn: Connection, due: Sequence[float]) -> Moments:
     return dict.fromkeys(commit(conn, due), time.time())
 
 
-def produce(producer: Producer, topic: str, event: str, key: str) -> None:
+def produce(producer: Producer, topic: str, event: str, key: str, event_type: str = "OrderPlaced") -> None:
     """Hand over the record that a row with this id would become."""
-    headers: Any = [("id", event), *_HEADERS]
+    headers: Any = [("id", event), ("event_type", event_type), *_HEADERS]
     producer.produce(topic, _TEXT, key, headers=headers)
 
 

@@ -41,6 +41,10 @@ DEFAULT = (
     "jobs",
     "durable",
     "orm",
+    "peers",
+    "mixed-types",
+    "failures",
+    "restart",
 )
 OTHERS = ("audit", "webhooks", "faststream", "exactly-once", "growth", "timers")
 # The arguments of `scripts/stack up` and its environment, for parts that do not run on the usual stack.

@@ -142,7 +142,7 @@ def _for_readme(runs: Sequence[Run], figures: Figures) -> str:
     main = summary.readme_table(figures)
     if not main:
         return f"{link} says how `make bench` measures latency and throughput, beside the peers."
-    machine = f"All on one machine with {runs[0].cores} cores"
+    machine = f"All on one machine with {runs[0].cores} cores, and the consumers' database 1 ms away"
     return f"{main}\n\n{machine}; {link} has the method, the limits and all other figures."
 
 

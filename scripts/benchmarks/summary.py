@@ -10,13 +10,15 @@ from benchmarks import (
     concurrency,
     connector,
     consumers,
-    durable,
     effect,
+    failures,
     growth,
     jobs,
+    mixed_types,
     orm,
-    orm_writes,
+    peers,
     relay,
+    restart,
     steady,
     writer,
 )
@@ -51,48 +53,40 @@ CONNECTOR = SummaryRow(
     "commit to Kafka by CDC, 99th percentile", connector.P99, (connector.TUNED, connector.DEFAULTS)
 )
 BACKLOG = SummaryRow("a backlog by CDC", connector.BACKLOG, (connector.TUNED,))
-EACH_EVENT = SummaryRow("a handler for each event", consumers.SINGLE, (consumers.USUAL,))
 BATCHES = SummaryRow("a batch handler", consumers.BULK, (consumers.WITH_INBOX,))
-KEEPING_UP = tuple(
-    SummaryRow(f"a consumer that keeps up, database at 1 ms: {label}", work, (consumers.USUAL,))
-    for label, work in (
-        ("send to effect, median", steady.TIME),
-        ("round trips", steady.ROUND_TRIPS),
-        ("CPU time of PostgreSQL", steady.SERVER_CPU),
-        ("CPU time of the consumer", steady.CLIENT_CPU),
-    )
+KEEPING_UP = SummaryRow(
+    "a consumer that keeps up, database at 1 ms: send to effect, median", steady.TIME, (consumers.USUAL,)
 )
+CONCURRENT = SummaryRow("a handler for each event, `concurrency=16`", peers.PLAIN, (peers.FASTSTREAM,))
+ONE_AT_A_TIME = replace(
+    CONCURRENT, label="a handler for each event, with the defaults", variant=peers.DEFAULTS
+)
+LOOPING = replace(
+    CONCURRENT, label="a batch handler that loops over 20 events, `concurrency=16`", variant=peers.LOOPING
+)
+WITH_ALCHEMY = SummaryRow("a handler with SQLAlchemy, `concurrency=16`", peers.ALCHEMY, (peers.FASTSTREAM,))
 HANDLERS_AND_JOBS = (
-    EACH_EVENT,
-    replace(BATCHES, references=(consumers.PLAIN,)),
+    ONE_AT_A_TIME,
+    CONCURRENT,
+    WITH_ALCHEMY,
+    LOOPING,
     BATCHES,
-    *(SummaryRow(f"a handler with {name}", work, (orm.USUAL,)) for name, work in orm.WORKS.items()),
-    SummaryRow(
-        "handlers that wait 50 ms, 50 at once",
-        concurrency.WORK,
-        (concurrency.BY_HAND, concurrency.FASTSTREAM),
-    ),
-    SummaryRow("events as jobs, one at a time", durable.SPEED, (durable.PLAIN,)),
+    SummaryRow("a batch handler for two types", mixed_types.WORK, (consumers.WITH_INBOX,)),
+    SummaryRow("a handler with Django", orm.WORKS[orm.DJANGO], (orm.USUAL,)),
+    SummaryRow("handlers that wait 50 ms, 50 at once", concurrency.WORK, (concurrency.BY_HAND,)),
+    SummaryRow("working off retried dead letters", failures.WORKING_OFF, (failures.PLAIN,)),
     SummaryRow("quick jobs, 50 at once", jobs.QUICK, (jobs.PEER, jobs.DEDUPLICATING)),
-    SummaryRow("jobs that wait 50 ms, 50 at once", jobs.WAITING, (jobs.PEER,)),
 )
 ROWS = (
-    _to_effect(effect.CDC, "median", "p50"),
     EFFECT,
-    _to_effect(effect.RELAY, "median", "p50"),
     _to_effect(effect.RELAY, "99th percentile", "p99"),
     CONNECTOR,
     BACKLOG,
     SummaryRow("a backlog by relay", relay.BACKLOG, (relay.LOOP,)),
-    *HANDLERS_AND_JOBS,
     *map(_distant, HANDLERS_AND_JOBS),
-    *KEEPING_UP,
+    KEEPING_UP,
+    SummaryRow("the longest wait in a rolling restart", restart.WAIT, (restart.KAFKAS_DEFAULT,)),
     SummaryRow("a transaction with `outbox.add`", writer.TIME[1], (writer.BY_HAND, writer.NO_EVENT)),
-    SummaryRow("the same with 8 writers", writer.TIME[8], (writer.BY_HAND, writer.NO_EVENT)),
-    *(
-        SummaryRow(f"a transaction with `outbox.add` and {name}", work, (orm_writes.MODEL,))
-        for name, work in orm_writes.WORKS.items()
-    ),
 )
 # Each with a label that needs no context, and a text with a place for each of its references.
 MAIN_ROWS = (
@@ -104,14 +98,14 @@ MAIN_ROWS = (
     (CONNECTOR, "commit to Kafka, 99th percentile", "{} for Debezium tuned by hand, {} for its defaults"),
     (BACKLOG, "publishing a backlog", "{} for Debezium tuned by hand"),
     (
-        KEEPING_UP[0],
+        KEEPING_UP,
         f"Kafka to a handler's effect at {steady.RATE} events/s, median, with the database at 1 ms",
         "{} for a hand-written loop with an inbox",
     ),
 )
 # These follow at both distances, each beside what somebody would write instead.
 MAIN_HANDLERS = (
-    (EACH_EVENT, "a hand-written loop with an inbox"),
+    (CONCURRENT, "FastStream with an inbox"),
     (BATCHES, "a hand-written loop over batches, with an inbox"),
 )
 # The README has a single figure in each cell.
@@ -122,10 +116,9 @@ README_ROWS = (
         "{} for Debezium tuned by hand",
     ),
     (BACKLOG, "publishing a backlog to Kafka", "{} for Debezium tuned by hand"),
-    (
-        EACH_EVENT,
-        "handling events one at a time, with a local database",
-        "{} for a hand-written loop that deduplicates",
+    *(
+        (_distant(row), f"consuming with {row.label}", "{} for FastStream with an inbox")
+        for row in (ONE_AT_A_TIME, CONCURRENT, LOOPING)
     ),
 )
 MAIN_HEADER = ("what is measured", "outbox-pipeline", "compared with")

@@ -47,7 +47,7 @@ def servers() -> Iterator[Servers]:
 @pytest.mark.connect
 @pytest.mark.parametrize("part", [part for part in DEFAULT if part != BY_COMMAND])
 def test_each_benchmark_produces_valid_figures_at_a_small_scale(servers: Servers, part: str) -> None:
-    module = import_module(f"benchmarks.{part}")
+    module = import_module(f"benchmarks.{part.replace('-', '_')}")
     figures = module.measure(Bench(servers, [WORKING_TREE], print, scale=0.02, rounds=1, warm_up_seconds=0))
     check_figures(Run("", "", "", 1, 0.02, tuple(figures), module.GOALS))
 

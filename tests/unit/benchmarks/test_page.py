@@ -20,13 +20,16 @@ def stored(parts: tuple[str, ...], rounds: int = 3) -> str:
     """Return a run in which ours has the value 30 for every goal and chart, and all others have 20."""
     goals = [goal for part in parts for goal in import_module(f"benchmarks.{part.replace('-', '_')}").GOALS]
     goals = with_revisions(goals, [REVISION])
-    references = {goal.reference for goal in goals if goal.reference} | {effect.CDC, effect.RELAY}
+    references = {goal.reference for goal in goals if goal.reference} | {goal.variant for goal in goals} - {
+        OURS
+    }
+    references |= {effect.CDC, effect.RELAY}
     works = [goal.work for goal in goals]
     if "effect" in parts:
         measures = ("p50", *effect.STAGES, *effect.USERS)
         works += [effect.work(rate, measure) for rate in effect.RATES for measure in measures]
     figures = tuple(
-        Figure(work, variant, (30 if variant == OURS else 20,) * rounds)
+        Figure(work, variant, (30 if variant.startswith(OURS) else 20,) * rounds)
         for work in dict.fromkeys(works)
         for variant in (OURS, *references)
     )
@@ -61,7 +64,7 @@ def test_a_full_benchmark_run_fills_the_performance_page_without_commit_hashes()
     texts = page.generated(page.with_run(stored(DEFAULT), growth_run()))
     text = texts[page.PAGE]
     assert summary.NOT_MEASURED not in text.lower()
-    assert "| jobs that wait 50 ms, 50 at once | **30 jobs/s** | pgqueuer: 20 jobs/s | 1.50 |" in text
+    assert "| a backlog by CDC | **30 events/s** | tuned by hand: 20 events/s | 1.50 |" in text
     assert "at 0.5 times the full size" in text
     assert "| 50,000 |" in text
     assert set(re.findall(r"performance-\w+\.svg", text)) == {
@@ -70,10 +73,10 @@ def test_a_full_benchmark_run_fills_the_performance_page_without_commit_hashes()
     assert [path for path, content in texts.items() if REVISION in content or "abcdef01" in content] == []
 
 
-def test_readme_benchmark_table_has_three_rows_with_one_figure_and_one_baseline_each() -> None:
+def test_readme_benchmark_table_has_one_figure_and_one_baseline_in_each_row() -> None:
     readme = page.generated(stored(DEFAULT))[page.README]
     rows = [line.split(" | ") for line in readme.split("\n") if "| **30 " in line]
-    assert [re.findall(r"\d+", ours + baseline) for _, ours, baseline in rows] == [["30", "20"]] * 3
+    assert [re.findall(r"\d+", ours + baseline) for _, ours, baseline in rows] == [["30", "20"]] * 5
 
 
 def test_performance_page_compares_handlers_with_a_local_and_a_distant_database() -> None:
@@ -103,7 +106,7 @@ def test_a_new_benchmark_run_replaces_only_the_stored_figures_that_it_has_measur
 
 def test_performance_page_marks_missing_figures_as_not_measured() -> None:
     texts = page.generated(stored(("jobs",)))
-    assert texts[page.PAGE].count(f"| {summary.NOT_MEASURED} |") == len(summary.ROWS) - 4
+    assert texts[page.PAGE].count(f"| {summary.NOT_MEASURED} |") == len(summary.ROWS) - 1
     assert texts.keys() == {page.PAGE, page.README}
 
 
