@@ -293,16 +293,21 @@ def test_a_partitioned_outbox_with_cloudevents_can_be_consumed_and_adopted(exist
     ]
 
 
-@pytest.mark.slow
-def test_rows_from_before_an_adopted_connector_are_published_only_on_request(
-    existing: ExistingOutbox,
-) -> None:
+def adopt_with_two_unpublished_rows(existing: ExistingOutbox) -> None:
+    """Adopt a connector that started after two rows were written, and took no snapshot."""
     old_rows = "INSERT INTO outboxevent VALUES (gen_random_uuid(), 'order', 'old', 'Placed');" * 2
     setup = replace(DEBEZIUM_DEFAULT, create=f"{DEBEZIUM_DEFAULT.create}; {old_rows}")
     existing.start(setup, {"snapshot.mode": "no_data"})
     existing.adopt("--add-position")
     existing.keep_rows()
     existing.run("apply", "--no-wait")
+
+
+@pytest.mark.slow
+def test_rows_from_before_an_adopted_connector_are_published_only_on_request(
+    existing: ExistingOutbox,
+) -> None:
+    adopt_with_two_unpublished_rows(existing)
     existing.run("relay", "--init", "--stripes", "1")
 
     existing.run("connectors", "stop", "--force")
@@ -321,12 +326,7 @@ def test_rows_from_before_an_adopted_connector_are_published_only_on_request(
 def test_after_a_topic_was_deleted_recover_publishes_its_rows_but_not_older_ones(
     existing: ExistingOutbox, noticed: bool
 ) -> None:
-    old_rows = "INSERT INTO outboxevent VALUES (gen_random_uuid(), 'order', 'old', 'Placed');" * 2
-    setup = replace(DEBEZIUM_DEFAULT, create=f"{DEBEZIUM_DEFAULT.create}; {old_rows}")
-    existing.start(setup, {"snapshot.mode": "no_data"})
-    existing.adopt("--add-position")
-    existing.keep_rows()
-    existing.run("apply", "--no-wait")
+    adopt_with_two_unpublished_rows(existing)
 
     def counted(outcome: str) -> int:
         return existing.run("--json", "status", exits=None).document()["reconciliation"][outcome]
