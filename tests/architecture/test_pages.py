@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import pytest
 
-from docs_site import command_help, guide_groups, metric_tables, runbook_pages
+from docs_site import command_help, guide_groups, runbook_pages
 from outbox_pipeline.cli import documentation
 from outbox_pipeline.watch.output import runbook
 from outbox_pipeline.watch.rules import declared
@@ -149,13 +149,6 @@ def test_every_how_to_guide_is_listed_once_in_the_index() -> None:
     listed = [page for group in guide_groups.groups().values() for page in group]
     guides = {f"how-to/{path.stem}" for path in pages.DOCS.glob("how-to/*.md")} - {"how-to/index"}
     assert sorted(page for page in listed if page.startswith("how-to/")) == sorted(guides)
-
-
-def test_reference_documents_every_metric_of_the_watch_command() -> None:
-    """If one is missing, give metric_tables a sample in which the watch knows its value."""
-    modules = (ROOT / "pipeline/outbox_pipeline/watch/output").glob("*metrics.py")
-    names = {name for path in modules for name in re.findall(r'"(outbox_\w+)"', path.read_text("utf-8"))}
-    assert names - set(re.findall(r"`(\w+?)(?:_total)?`", metric_tables.sections())) == set()
 
 
 def test_every_status_verdict_and_alert_has_a_runbook() -> None:

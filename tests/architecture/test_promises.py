@@ -27,7 +27,6 @@ from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
 from outbox_pipeline import outbox
 from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.relay.health import MonitoredRelay
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
 from outbox_pipeline.servers.state.relay_names import relay_names
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, verdict_of
@@ -37,7 +36,7 @@ from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from support.relay_samples import monitored_relay
+from support import served_metrics
 from support.watch_samples import HEALTHY, MIB, down, history_of, later, relayed
 
 ROOT = Path(__file__).parents[2]
@@ -404,16 +403,8 @@ def monitored_worker() -> MonitoredWorker:
     return MonitoredWorker("billing", WorkCounters(), lambda: None)
 
 
-def metrics(shown: MonitoredConsumer | MonitoredWorker | MonitoredRelay) -> set[str]:
-    gauges = {
-        metric.name for metric in shown.collect() if metric.type == "gauge"
-    }  # some start without a sample
-    return gauges | {sample.name for metric in shown.collect() for sample in metric.samples}
-
-
 def outcomes(shown: MonitoredConsumer | MonitoredWorker) -> set[str]:
-    samples = [sample for metric in shown.collect() for sample in metric.samples]
-    return {sample.labels["outcome"] for sample in samples if "outcome" in sample.labels}
+    return {reading.labels["outcome"] for reading in shown.readings() if "outcome" in reading.labels}
 
 
 def test_public_names_of_the_consumer_package_are_unchanged() -> None:
@@ -449,17 +440,17 @@ def test_metric_names_of_the_watch_command_are_unchanged() -> None:
 
 
 def test_consumer_metric_names_are_unchanged() -> None:
-    assert metrics(monitored_consumer()) == CONSUMER_METRICS
+    assert served_metrics.series_of("consumer") == CONSUMER_METRICS
     assert outcomes(monitored_consumer()) == CONSUMER_OUTCOMES
 
 
 def test_durable_inbox_metric_names_are_unchanged() -> None:
-    assert metrics(monitored_worker()) == DURABLE_METRICS
+    assert served_metrics.series_of("job_worker") == DURABLE_METRICS
     assert outcomes(monitored_worker()) == DURABLE_OUTCOMES
 
 
 def test_relay_metric_names_are_unchanged() -> None:
-    assert metrics(monitored_relay()) == RELAY_METRICS
+    assert served_metrics.series_of("relay") == RELAY_METRICS
 
 
 def test_json_fields_of_the_plan_command_are_unchanged() -> None:

@@ -14,9 +14,13 @@ from functools import partial
 from typing import Any
 
 import psycopg
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from outbox_connectors.shared.service.health_port import Monitored
+from outbox_connectors.shared.service.metrics import (
+    MetricReading,
+    labelled,
+    readings_by,
+)
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
@@ -41,7 +45,7 @@ from outbox_consumers.processes.fleet import (
     stopping_within,
     warn_of_single_worker,
 )
-from outbox_consumers.processes.health import ProcessState, stored_count
+from outbox_consumers.processes.health import ProcessState
 from outbox_consumers.records.subscription import Subscription
 
 
@@ -95,41 +99,20 @@ class MonitoredWorker:
             stalled_seconds=round(stall.seconds, 3),
         )
 
-    def collect(self) -> Iterator[Metric]:
-        label = ["consumer"]
-        health = self.health()
-        jobs = CounterMetricFamily("outbox_durable_jobs", "Jobs by outcome", labels=["consumer", "outcome"])
-        for outcome, count in self._counters.document().items():
-            jobs.add_metric([self.name, outcome], count)
-        yield jobs
+    def readings(self) -> Iterator[MetricReading]:
+        return labelled(self._readings(), consumer=self.name)
 
-        renewal = self._renewal()
-        yield stored_count(
-            "outbox_durable_dead_jobs",
-            "Dead jobs that have not been retried or discarded; all workers report the same value",
-            self.name,
-            None if renewal is None else renewal.dead_jobs,
-        )
-        yield stored_count(
-            "outbox_durable_incompatible_jobs",
-            "Jobs whose version or payload their handler cannot read; all workers report the same value",
-            self.name,
-            None if renewal is None else renewal.incompatible_jobs,
-        )
+    def _readings(self) -> Iterator[MetricReading]:
+        health, renewal = self.health(), self._renewal()
+        yield from readings_by("outbox_durable_jobs", "outcome", self._counters.document())
+        if renewal is not None:  # a 0 before the first count would clear their alerts on every restart
+            yield MetricReading("outbox_durable_dead_jobs", renewal.dead_jobs)
+            yield MetricReading("outbox_durable_incompatible_jobs", renewal.incompatible_jobs)
 
-        for name, number, text in (
-            ("healthy", float(health.healthy), "1 while the worker holds its lease and makes progress"),
-            ("stalled_seconds", health.stalled_seconds, "Seconds since the worker last made progress"),
-            ("lease_seconds_left", health.lease_seconds_left, "Seconds until the lease expires"),
-            (
-                "seconds_at_work",
-                health.seconds_at_work,
-                "Seconds since the oldest running handler was called",
-            ),
-        ):
-            gauge = GaugeMetricFamily(f"outbox_durable_worker_{name}", text, labels=label)
-            gauge.add_metric([self.name], number)
-            yield gauge
+        yield MetricReading("outbox_durable_worker_healthy", health.healthy)
+        yield MetricReading("outbox_durable_worker_stalled_seconds", health.stalled_seconds)
+        yield MetricReading("outbox_durable_worker_lease_seconds_left", health.lease_seconds_left)
+        yield MetricReading("outbox_durable_worker_seconds_at_work", health.seconds_at_work)
 
 
 class JobApplication(ABC):

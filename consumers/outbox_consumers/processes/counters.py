@@ -11,14 +11,15 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, Protocol
+from itertools import accumulate
+from typing import Final, Protocol
 
 from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, Message
 
+from outbox_connectors.shared.service.metrics import (
+    Distribution,
+)
 from outbox_consumers.processes.skipped_types import SkippedTypes
-
-if TYPE_CHECKING:
-    from prometheus_client.core import HistogramMetricFamily
 
 BOUNDS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 7200.0)
 # The number of events measured in each batch, evenly spread. Measuring all of them would be costly: reading
@@ -49,13 +50,9 @@ class LatencyHistogram:
         self._counts[bisect_left(BOUNDS, seconds)] += 1
         self._sum += seconds
 
-    def add_to(self, family: HistogramMetricFamily, labels: Sequence[str]) -> None:
-        total = 0
-        buckets = []
-        for bound, count in zip((*BOUNDS, None), tuple(self._counts), strict=True):
-            total += count
-            buckets.append(("+Inf" if bound is None else str(bound), total))
-        family.add_metric(labels, buckets, sum_value=self._sum)
+    def distribution(self) -> Distribution:
+        bounds = (*map(str, BOUNDS), "+Inf")
+        return Distribution(dict(zip(bounds, accumulate(tuple(self._counts)), strict=True)), self._sum)
 
 
 class EventLatencies:

@@ -8,8 +8,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-
+from outbox_connectors.shared.service.metrics import (
+    Distribution,
+    MetricReading,
+    labelled,
+    readings_by,
+)
 from outbox_consumers.processes.counters import ConsumerCounters, ParkedCount
 
 # These counters share one metric with an `outcome` label. Every other counter has its own metric.
@@ -26,18 +30,6 @@ _OUTCOMES: Final = (
     "failures",
     "transient",
 )
-_HELP = {
-    "batches": "Committed transactions of handlers",
-    "isolated_events": "Events attempted individually after a failed batch or a process crash",
-    "without_id": "Records without a usable id",
-    "falling_ids": "Numeric ids that are lower than an earlier id in the same partition",
-    "expired": "Offsets that Kafka deleted before the group had read them",
-    "revoked": "Partitions revoked or lost",
-    "fenced": "Offsets not stored because the partition was no longer assigned",
-    "commit_errors": "Offset commits that Kafka rejected",
-    "stalls": "Number of times that fetching was paused because Kafka accepted no offset commits",
-    "evictions": "Number of times that max.poll.interval.ms was exceeded",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,18 +101,6 @@ class Health:
     oldest_parked_seconds: float  # since the oldest of them first failed or was parked; 0 if there is none
 
 
-def stored_count(name: str, text: str, consumer: str, count: int | None) -> Metric:
-    """Return a gauge for a count that is read from the database.
-
-    The gauge has no value until the count is first read, because reporting 0 would clear its alert on every
-    restart.
-    """
-    gauge = GaugeMetricFamily(name, text, labels=["consumer"])
-    if count is not None:
-        gauge.add_metric([consumer], count)
-    return gauge
-
-
 class MonitoredConsumer:
     """The health and metrics of one consumer, for its HTTP port."""
 
@@ -159,93 +139,33 @@ class MonitoredConsumer:
             oldest_parked_seconds=round(state.parked.oldest_seconds(), 3),
         )
 
-    def collect(self) -> Iterator[Metric]:
-        label = ["consumer"]
-        numbers = self.counters.document()
-        events = CounterMetricFamily(
-            "outbox_consumer_events", "Events by outcome", labels=["consumer", "outcome"]
-        )
-        for outcome in _OUTCOMES:
-            events.add_metric([self.name, outcome], numbers.pop(outcome))
-        yield events
-        for name, value in numbers.items():
-            family = CounterMetricFamily(f"outbox_consumer_{name}", _HELP[name], labels=label)
-            family.add_metric([self.name], value)
-            yield family
-        skipped = CounterMetricFamily(
-            "outbox_consumer_skipped_events",
-            "Events without a handler, by type and by whether the consumer declares that type as ignored",
-            labels=["consumer", "type", "ignored"],
-        )
-        for (event_type, ignored), count in self.counters.skipped_types.counts().items():
-            skipped.add_metric([self.name, event_type, str(ignored).lower()], count)
-        yield skipped
-        yield stored_count(
-            "outbox_consumer_dead_letters",
-            "Dead letters that have not been retried or discarded; all processes report the same value",
-            self.name,
-            self.state.parked.dead_letters,
-        )
-        yield stored_count(
-            "outbox_consumer_incompatible_events",
-            "Parked events whose version or payload their handler cannot read; all processes report the same "
-            "value",
-            self.name,
-            self.state.parked.incompatible,
-        )
-        yield stored_count(
-            "outbox_consumer_unknown_types",
-            'Event types that have no handler and are not ignored; with unknown="skip", a type is counted '
-            "until a rewind or an inbox rename accounts for its events",
-            self.name,
-            self.state.unknown_types,
-        )
-        yield from self._measurements()
+    def readings(self) -> Iterator[MetricReading]:
+        return labelled(self._readings(), consumer=self.name)
 
-    def _measurements(self) -> Iterator[Metric]:
-        label = ["consumer"]
-        health = self.health()
-        for name, number, text in (
-            ("seconds_since_poll", health.seconds_since_poll, "Seconds since the last poll"),
-            ("held_records", health.held, "Records held behind a failing one"),
-            ("parked_events", health.parked, "Parked events; all processes report the same value"),
-            ("oldest_parked_seconds", health.oldest_parked_seconds, "Age of the oldest parked event"),
-            (
-                "healthy",
-                float(health.healthy),
-                "1 if the consumer is making progress and can reach Kafka and the database",
-            ),
-            (
-                "stalled_seconds",
-                health.stalled_seconds,
-                "Seconds for which the oldest unfinished event has made no progress",
-            ),
-        ):
-            gauge = GaugeMetricFamily(f"outbox_consumer_{name}", text, labels=label)
-            gauge.add_metric([self.name], number)
-            yield gauge
-        for name, histogram, text in (
-            (
-                "event_to_kafka_seconds",
-                self.counters.latencies.to_kafka,
-                "From occurred_at (the writer's clock) to the record's timestamp (the publisher's clock), "
-                "sampled from up to 16 handled events per batch",
-            ),
-            (
-                "event_to_effect_seconds",
-                self.counters.latencies.to_effect,
-                "From occurred_at (the writer's clock) to the committed effect (the consumer's clock), "
-                "sampled from up to 16 handled events per batch",
-            ),
-        ):
-            latency = HistogramMetricFamily(f"outbox_consumer_{name}", text, labels=label)
-            histogram.add_to(latency, [self.name])
-            yield latency
-        lag = GaugeMetricFamily(
-            "outbox_consumer_lag",
-            "Records that are not finished yet, whether fetched or not",
-            labels=["consumer", "topic", "partition"],
-        )
-        for (topic, partition), behind in dict(self.state.lag).items():
-            lag.add_metric([self.name, topic, str(partition)], behind)
-        yield lag
+    def _readings(self) -> Iterator[MetricReading]:
+        counts, health, state = self.counters.document(), self.health(), self.state
+        outcomes = {outcome: counts.pop(outcome) for outcome in _OUTCOMES}
+        yield from readings_by("outbox_consumer_events", "outcome", outcomes)
+        for (event_type, ignored), count in self.counters.skipped_types.counts().items():
+            labels = {"type": event_type, "ignored": str(ignored).lower()}
+            yield MetricReading("outbox_consumer_skipped_events", count, labels)
+
+        values: dict[str, float | Distribution | None] = {
+            **counts,
+            # These three are None until they have been read. A 0 would clear their alerts on every restart.
+            "dead_letters": state.parked.dead_letters,
+            "incompatible_events": state.parked.incompatible,
+            "unknown_types": state.unknown_types,
+            "seconds_since_poll": health.seconds_since_poll,
+            "held_records": health.held,
+            "parked_events": health.parked,
+            "oldest_parked_seconds": health.oldest_parked_seconds,
+            "healthy": health.healthy,
+            "stalled_seconds": health.stalled_seconds,
+            "event_to_kafka_seconds": self.counters.latencies.to_kafka.distribution(),
+            "event_to_effect_seconds": self.counters.latencies.to_effect.distribution(),
+        }
+        for name, value in values.items():
+            yield MetricReading(f"outbox_consumer_{name}", value)
+        for (topic, partition), behind in dict(state.lag).items():
+            yield MetricReading("outbox_consumer_lag", behind, {"topic": topic, "partition": str(partition)})

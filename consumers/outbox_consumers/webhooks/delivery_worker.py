@@ -20,9 +20,12 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.service.metrics import (
+    MetricReading,
+    readings_by,
+)
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.durable.job_application import MonitoredWorker
 from outbox_consumers.durable.jobs import LeasedJob, WorkCounters, leased_job
@@ -90,14 +93,6 @@ class DeliveryAttempt:
         }
 
 
-_BACKLOG: Final = {
-    "waiting": "Deliveries that are neither delivered nor dead",
-    "oldest_waiting_seconds": "Age of the oldest waiting delivery",
-    "dead": "Deliveries that were abandoned",
-    "active": "1 unless the endpoint is paused, suspended, gone or copied from another database",
-}
-
-
 class DeliveryCounts:
     """Counts and durations of this process's delivery attempts.
 
@@ -116,19 +111,12 @@ class DeliveryCounts:
         self.jobs.failed += outcome is not AttemptOutcome.DELIVERED
         self.jobs.dead += outcome is AttemptOutcome.DEAD
 
-    def collect(self) -> Iterator[Metric]:
-        attempts = CounterMetricFamily(
-            "outbox_webhook_attempts", "Attempts by outcome", labels=["endpoint", "outcome"]
-        )
-        for labels, count in dict(self._attempts).items():
-            attempts.add_metric(labels, count)
-        yield attempts
-        durations = HistogramMetricFamily(
-            "outbox_webhook_attempt_seconds", "Duration of attempts", labels=["endpoint"]
-        )
+    def readings(self) -> Iterator[MetricReading]:
+        for (endpoint, outcome), count in dict(self._attempts).items():
+            yield MetricReading("outbox_webhook_attempts", count, {"endpoint": endpoint, "outcome": outcome})
         for endpoint, histogram in dict(self._durations).items():
-            histogram.add_to(durations, [endpoint])
-        yield durations
+            durations = histogram.distribution()
+            yield MetricReading("outbox_webhook_attempt_seconds", durations, {"endpoint": endpoint})
 
 
 class MonitoredDeliveries(MonitoredWorker):
@@ -146,20 +134,18 @@ class MonitoredDeliveries(MonitoredWorker):
         self._counts = counts
         self._status = status
 
-    def collect(self) -> Iterator[Metric]:
+    def readings(self) -> Iterator[MetricReading]:
         """Yield the worker's metrics, omitting the backlog gauges if the database cannot be queried."""
-        yield from super().collect()
-        yield from self._counts.collect()
+        yield from super().readings()
+        yield from self._counts.readings()
         try:
             endpoints = [row | {"active": row["state"] == "active"} for row in self._status()]
         except (psycopg.Error, OutboxError) as error:
             log.warning("cannot read the backlog of the endpoints: %s", describe(error))
             return
-        for name, text in _BACKLOG.items():
-            gauge = GaugeMetricFamily(f"outbox_webhook_{name}", text, labels=["endpoint"])
-            for endpoint in endpoints:
-                gauge.add_metric([endpoint["name"]], endpoint[name])
-            yield gauge
+        for name in ("waiting", "oldest_waiting_seconds", "dead", "active"):
+            values = {endpoint["name"]: endpoint[name] for endpoint in endpoints}
+            yield from readings_by(f"outbox_webhook_{name}", "endpoint", values)
 
 
 class DeliveryWorker(RegisteredWorker):

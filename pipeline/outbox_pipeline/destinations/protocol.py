@@ -14,6 +14,9 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError, Unreachable
 from outbox_connectors.findings import Finding, NextStep
 from outbox_connectors.record import OutboxEvent, Row
+from outbox_connectors.shared.service.metrics import (
+    MetricReading,
+)
 
 if TYPE_CHECKING:
     from outbox_pipeline.servers import Connection, OnProgress
@@ -168,15 +171,6 @@ class Part(NamedTuple):
     numbers: str = ""
 
 
-class Gauge(NamedTuple):
-    """A metric with one value for each value of `label`."""
-
-    name: str
-    meaning: str
-    label: str
-    values: Mapping[str, float]
-
-
 @dataclass(frozen=True, slots=True)
 class DestinationSample:
     """The state of a destination, as read by `status`, `watch` and `doctor`."""
@@ -184,7 +178,7 @@ class DestinationSample:
     parts: tuple[Part, ...] = ()  # the destination itself, followed by its parts, such as queues
     faults: tuple[Finding, ...] = ()  # with the keys of its verdicts as codes
     notes: tuple[str, ...] = ()  # what could not be read
-    gauges: tuple[Gauge, ...] = ()
+    readings: tuple[MetricReading, ...] = ()
     document: Mapping[str, object] = field(default_factory=dict)  # under its name in `status --json`
 
 

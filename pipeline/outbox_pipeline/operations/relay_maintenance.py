@@ -237,8 +237,7 @@ def running(
 
     try:
         with monitor.running():
-            yield lambda: relay_metrics.collect(
-                definition.pipeline,
+            yield lambda: relay_metrics.readings(
                 process.latest,
                 backlog.latest,
                 time.monotonic(),

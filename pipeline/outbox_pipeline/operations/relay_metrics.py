@@ -10,32 +10,17 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-
+from outbox_connectors.shared.service.metrics import (
+    MetricReading,
+)
 from outbox_pipeline.operations.relay_backlog import BacklogReading
 from outbox_pipeline.reconciliation.status import PUBLISHER, ReconciliationStatus
-from outbox_pipeline.watch.output.metrics import FINDING, RELAY_POSITION
 from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.verdict import rank
 
 STALE_SECONDS: Final = 300.0  # a comparison that is further behind is reported
 SILENT_SECONDS: Final = 60.0  # a comparison that has given no result for this long is not current
 STALLED_SECONDS: Final = 60.0  # a row that has waited this long explains why the comparison is behind
-_IN_CHARGE: Final = "Served only by the relay that compares and prunes."
-HELP: Final = {
-    "oldest_waiting_seconds": "How long the oldest outbox row has been waiting, as observed by this "
-    "relay; 0 if there is none. Rows behind a dead letter are ignored.",
-    "waiting_position": RELAY_POSITION,
-    "waiting_dead_letters": "Dead letters waiting to be retried or discarded. Counting stops at 10000.",
-    "other_databases": "Other databases, such as a copy for staging, whose relay is publishing this pipeline "
-    "too. Omitted for RabbitMQ.",
-    "comparison_current": "1 if this relay compares the published events with Kafka and is less than five "
-    "minutes behind. Omitted for RabbitMQ, or if there is no history table.",
-    "pruning_failed": f"1 if the last pruning run failed or stopped early. {_IN_CHARGE}",
-    "events_missing": f"Published events that are missing from Kafka. {_IN_CHARGE}",
-    "events_unknown": f"Published events that may be missing from Kafka. {_IN_CHARGE}",
-    "compared_until_timestamp_seconds": f"Events before this time were compared with Kafka. {_IN_CHARGE}",
-}
 # The verdict that applies if a metric is not 0.
 _VERDICTS: Final = {
     "events_missing": "events_missing",
@@ -70,22 +55,16 @@ def is_comparison_current(report: MaintenanceReport, backlog: BacklogReading | N
     return status.at - (status.compared_until or 0.0) <= STALE_SECONDS
 
 
-def collect(
-    pipeline: str,
+def readings(
     report: MaintenanceReport,
     backlog: BacklogReading | None,
     now: float,
     *,
     compares: bool,
     other_databases: int | None = None,
-) -> Iterator[Metric]:
+) -> Iterator[MetricReading]:
     """Yield the metrics. `compares` is false if the pipeline's events are never compared with Kafka."""
-    text = "Comparisons with Kafka and pruning runs that failed."
-    failures = CounterMetricFamily("outbox_relay_maintenance_failures", text, labels=["pipeline"])
-    failures.add_metric([pipeline], report.failures)
-    yield failures
-
-    values: dict[str, float] = {}
+    values: dict[str, float] = {"maintenance_failures": report.failures}
     if backlog:
         values["oldest_waiting_seconds"] = round(backlog.oldest_seconds, 3)
         values["waiting_position"] = backlog.waiting_position
@@ -102,17 +81,13 @@ def collect(
         values["compared_until_timestamp_seconds"] = 0 if status.unavailable else status.compared_until or 0
 
     for name, value in values.items():
-        gauge = GaugeMetricFamily(f"outbox_relay_{name}", HELP[name], labels=["pipeline"])
-        gauge.add_metric([pipeline], value)
-        yield gauge
+        yield MetricReading(f"outbox_relay_{name}", value)
 
     problems = {key: values[name] for name, key in _VERDICTS.items() if name in values}
     is_excused = report.excused_at is not None and now - report.excused_at <= SILENT_SECONDS
     if compares and not is_excused:
         problems["reconciliation_stale"] = not values["comparison_current"]
 
-    findings = GaugeMetricFamily("outbox_finding", FINDING, labels=["key", "pipeline"])
     for key, is_present in problems.items():
-        findings.add_metric([key, pipeline], rank(declared()[key].severity) if is_present else 0)
-    if problems:
-        yield findings
+        severity = rank(declared()[key].severity) if is_present else 0
+        yield MetricReading("outbox_finding", severity, {"key": key})

@@ -8,25 +8,19 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from typing import Final
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-
 from outbox_connectors.shared.service.health_port import open_health_port
 from outbox_connectors.shared.service.http_port import base_url
+from outbox_connectors.shared.service.metrics import (
+    MetricReading,
+    labelled,
+)
 from outbox_pipeline.servers import OnProgress
 
-MetricSource = Callable[[], Iterable[Metric]]
+MetricSource = Callable[[], Iterable[MetricReading]]
 
 # An iteration of a worker's loop normally takes a few seconds at most, but longer for a batch of large rows.
 SILENT_SECONDS: Final = 30.0
 REPORT_SECONDS: Final = 1.0  # between two reports of a worker process to its supervisor
-HELP: Final = {
-    "published": "Events that the broker has confirmed.",
-    "batches": "Batches that were published.",
-    "sent_again": "Events sent again after a change of worker, or because the broker did not confirm them.",
-    "refused": "Batches that the broker rejected, or did not confirm in time.",
-    "taken": "Stripes that were taken over.",
-    "dead_letters": "Rows that could not be published.",
-}
 
 
 @dataclass(slots=True)
@@ -59,12 +53,6 @@ class WorkerReport:
     database: bool = False  # whether it has a session
     cut_off: bool = False  # whether it has found that it cannot reach the broker
     stripes: int = 0  # the number of stripes that it owns
-
-
-def _gauge(pipeline: str, name: str, number: float, text: str) -> Metric:
-    gauge = GaugeMetricFamily(f"outbox_relay_{name}", text, labels=["pipeline"])
-    gauge.add_metric([pipeline], number)
-    return gauge
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,31 +114,22 @@ class MonitoredRelay:
             alive=alive,
         )
 
-    def collect(self) -> Iterator[Metric]:
-        """Yield the Prometheus metrics. Counters include workers that have exited, so they never decrease."""
+    def readings(self) -> Iterator[MetricReading]:
+        """Yield the metrics. Counters include workers that have exited, so they never decrease."""
         total = self._ended()
         for report in self._reports():
             total = total + report.counters
 
-        for name, value in total.document().items():
-            family = CounterMetricFamily(f"outbox_relay_{name}", HELP[name], labels=["pipeline"])
-            family.add_metric([self._pipeline], value)
-            yield family
-
         health = self.health()
-        for name, number, text in (
-            ("healthy", float(health.healthy), "1 while every worker is connected and its loop is running"),
-            ("worker_processes", health.workers, "Workers of this relay that have started"),
-            ("owned_stripes", health.stripes, "Stripes that this relay's workers own"),
-            (
-                "seconds_since_loop",
-                health.seconds_since_loop,
-                "Seconds since the slowest worker last started a loop iteration",
-            ),
-        ):
-            yield _gauge(self._pipeline, name, number, text)
-
-        yield from self._maintenance()
+        values = {
+            **total.document(),
+            "healthy": health.healthy,
+            "worker_processes": health.workers,
+            "owned_stripes": health.stripes,
+            "seconds_since_loop": health.seconds_since_loop,
+        }
+        own = (MetricReading(f"outbox_relay_{name}", value) for name, value in values.items())
+        return labelled((*own, *self._maintenance()), pipeline=self._pipeline)
 
 
 @contextmanager

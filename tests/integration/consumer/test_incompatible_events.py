@@ -10,6 +10,7 @@ import pytest
 from fixtures.consumer import Bench, new_program, running, write_effect
 from outbox_consumers import Consumer, DeadLetterLimit, Event, Policies, RetryStrategy
 from outbox_consumers.errors import Stopped, TooManyDeadLetters
+from support import served_metrics
 from support.named_application import ApplicationCommands
 from support.waiting import until
 
@@ -42,8 +43,7 @@ def write_batch(conn: Any, events: list[Event]) -> None:
 
 
 def incompatible(app: Consumer) -> list[float]:
-    samples = (sample for metric in app._monitored().collect() for sample in metric.samples)
-    return [sample.value for sample in samples if sample.name == "outbox_consumer_incompatible_events"]
+    return served_metrics.values(app, "outbox_consumer_incompatible_events")
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from outbox_consumers import Consumer, DurableInbox, Policies, durable
 from outbox_consumers.errors import Failed, Stopped, UsageError
 from outbox_consumers.inbox import schema
 from outbox_consumers.webhooks import Webhooks
+from support import served_metrics
 from support.kafka_admin import administrator
 from support.kafka_tools import kafka_tools
 from support.waiting import PATIENCE_SECONDS, until
@@ -227,10 +228,7 @@ def test_expired_unread_records_stop_the_consumer_unless_the_policy_is_continue(
     app = consume(bench, 9, policies=Policies(expired="continue"))
     assert bench.effects() == [1, 2, 3, 8, 9]
     assert app.health().expired == 4
-    metrics = {
-        sample.name: sample.value for family in app._monitored().collect() for sample in family.samples
-    }
-    assert metrics["outbox_consumer_expired_total"] == 4
+    assert served_metrics.values(app, "outbox_consumer_expired_total") == [4]
 
 
 def test_durable_inbox_and_webhook_receivers_stop_when_unread_records_have_expired(

@@ -14,6 +14,7 @@ from outbox_consumers import Consumer, DurableInbox, Event, Policies
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.loop.position import MAX_DEBTS
 from outbox_consumers.processes.skipped_types import OTHER_TYPES
+from support import served_metrics
 from support.backups import Backups
 from support.kafka_admin import administrator
 from support.named_application import ApplicationCommands
@@ -53,8 +54,7 @@ def consume(bench: Bench, app: Consumer) -> Consumer:
 
 
 def unknown_types(app: Consumer) -> list[float]:
-    samples = (sample for metric in app._monitored().collect() for sample in metric.samples)
-    return [sample.value for sample in samples if sample.name == "outbox_consumer_unknown_types"]
+    return served_metrics.values(app, "outbox_consumer_unknown_types")
 
 
 @pytest.mark.core

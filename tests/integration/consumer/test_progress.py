@@ -44,8 +44,7 @@ OBSTACLES = {
 
 
 def metric(app: Any, name: str) -> float:
-    families = [family for family in app._monitored().collect() if family.name.endswith(f"_{name}")]
-    return float(sum(sample.value for family in families for sample in family.samples))
+    return float(sum(one.value or 0 for one in app._monitored().readings() if one.name.endswith(f"_{name}")))
 
 
 def await_stall(app: Any, caplog: pytest.LogCaptureFixture, *, hang: bool) -> None:

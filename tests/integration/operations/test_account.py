@@ -24,7 +24,7 @@ from outbox_consumers import Consumer, DurableInbox, Event, Policies, Reject
 from outbox_consumers.application.account import sees_all_entries
 from outbox_consumers.inbox import job_tables, row_security, schema
 from outbox_consumers.webhooks import Endpoints, Webhooks, webhook_tables
-from support import group_offsets
+from support import group_offsets, served_metrics
 from support.kept_sessions import query
 from support.named_application import ApplicationCommands
 from support.secret_files import from_file
@@ -78,7 +78,7 @@ def shop(broker: Stack, new_site: NewSite, tmp_path: Path, on_app: ApplicationCo
 
 
 def gauge(app: Consumer | DurableInbox, name: str) -> list[float]:
-    return [one.value for metric in app._monitored().collect() for one in metric.samples if one.name == name]
+    return served_metrics.values(app, name)
 
 
 def reject(conn: Any, event: Event) -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from prometheus_client.core import HistogramMetricFamily
-
 from outbox_consumers import Event
 from outbox_consumers.processes.counters import (
     BOUNDS,
@@ -24,12 +22,8 @@ def event(seconds_ago: float) -> Event:
 
 def shown(histogram: LatencyHistogram) -> tuple[dict[str, float], float, float]:
     """Buckets by upper bound, count and sum."""
-    family = HistogramMetricFamily("seconds", "Seconds", labels=["consumer"])
-    histogram.add_to(family, ["billing"])
-    samples = family.samples
-    buckets = {s.labels["le"]: s.value for s in samples if s.name.endswith("_bucket")}
-    count = next(s.value for s in samples if s.name.endswith("_count"))
-    return buckets, count, next(s.value for s in samples if s.name.endswith("_sum"))
+    distribution = histogram.distribution()
+    return dict(distribution.buckets), distribution.buckets["+Inf"], distribution.sum
 
 
 def test_latency_buckets_are_cumulative_and_include_their_upper_bound() -> None:

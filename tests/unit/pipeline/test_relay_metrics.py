@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_pipeline.operations.relay_backlog import BacklogReading, WaitTimer
-from outbox_pipeline.operations.relay_metrics import MaintenanceReport, collect, is_comparison_current
+from outbox_pipeline.operations.relay_metrics import MaintenanceReport, is_comparison_current, readings
 from outbox_pipeline.reconciliation.status import (
     CATCHING_UP,
     OPEN_TRANSACTION,
@@ -62,11 +62,12 @@ def test_a_failed_or_hanging_reconciliation_is_reported_as_stale(compared_at: fl
 def test_a_starting_or_standby_relay_does_not_report_stale_reconciliation(
     excused_at: float | None, stale: list[int]
 ) -> None:
-    *_, findings = collect("shop", MaintenanceReport(excused_at=excused_at), BLOCKED, 200, compares=True)
-    assert [one.value for one in findings.samples if one.labels["key"] == "reconciliation_stale"] == stale
-    assert [one.value for one in findings.samples if one.labels["key"] == "relay_dead_letters"] == [1]
+    reported = readings(MaintenanceReport(excused_at=excused_at), BLOCKED, 200, compares=True)
+    findings = [one for one in reported if one.name == "outbox_finding"]
+    assert [one.value for one in findings if one.labels["key"] == "reconciliation_stale"] == stale
+    assert [one.value for one in findings if one.labels["key"] == "relay_dead_letters"] == [1]
 
 
 def test_relay_omits_metrics_whose_values_are_unknown() -> None:
-    metrics = collect("shop", MaintenanceReport(), None, 0, compares=False)
+    metrics = readings(MaintenanceReport(), None, 0, compares=False)
     assert [metric.name for metric in metrics] == ["outbox_relay_maintenance_failures"]

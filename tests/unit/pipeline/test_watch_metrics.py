@@ -8,25 +8,31 @@ import subprocess
 import time
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import yaml
+from confluent_kafka import Message
 
 from fixtures.tools import PROMTOOL
 from outbox_connectors.definition_file import loading
+from outbox_connectors.shared.service.metrics import catalogue
 from outbox_consumers.durable.job_application import MonitoredWorker
 from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
+from outbox_consumers.webhooks.delivery_policy import AttemptOutcome
 from outbox_consumers.webhooks.delivery_worker import DeliveryCounts, MonitoredDeliveries
+from outbox_pipeline.destinations.rabbitmq.client import BoundQueue, sample_of
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import alerting, stages
-from outbox_pipeline.watch.output.metrics import exposition
+from outbox_pipeline.watch.output.metrics import exposition, readings
 from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft, UnreachableSource
+from support import served_metrics
 from support.promtool import STEP_SECONDS, AlertCase, assert_alerts
 from support.relay_samples import monitored_relay
 from support.watch_samples import (
@@ -37,6 +43,7 @@ from support.watch_samples import (
     history_of,
     later,
     relayed,
+    with_dead_letters,
     with_postgres,
     with_server,
     with_slot,
@@ -72,16 +79,35 @@ def names(answer: Assessment | None) -> set[str]:
 
 def names_of_processes() -> set[str]:
     """Series that consumers, durable inboxes, relays and webhook workers serve themselves."""
+    return served_metrics.series_of("consumer", "job_worker", "relay", "webhook_worker")
+
+
+def test_each_process_reports_exactly_the_metrics_and_labels_of_the_catalogue() -> None:
+    counters, deliveries = ConsumerCounters(), DeliveryCounts(WorkCounters())
+    counters.skipped_types.note(Message(), b"Viewed", [b"Viewed"])
+    deliveries.add("acme", AttemptOutcome.DELIVERED, 0.1)
     endpoint = {"name": "acme", "state": "active", "waiting": 0, "dead": 0, "oldest_waiting_seconds": 0.0}
-    shown = (
-        MonitoredConsumer("billing", ConsumerCounters(), ProcessState(), 1.0),
-        MonitoredWorker("billing", WorkCounters(), lambda: None),
-        monitored_relay(),
-        MonitoredDeliveries("webhooks", DeliveryCounts(WorkCounters()), lambda: None, lambda: [endpoint]),
-    )
-    metrics = [metric for one in shown for metric in one.collect()]
-    gauges = {metric.name for metric in metrics if metric.type == "gauge"}  # some start without a sample
-    return gauges | {sample.name for metric in metrics for sample in metric.samples}
+    lease = mock.Mock(seconds_left=lambda: 1.0, job_seconds=lambda: 0.0)
+    to_queue = replace(relayed(HEALTHY), destination=sample_of("x", "writable", [], [BoundQueue("q", 0, 0)]))
+    watched = (flowing(), answer_of(to_queue), answer_of(with_dead_letters(HEALTHY, 1)))
+    reported = {
+        ("consumer",): MonitoredConsumer("a", counters, ProcessState(lag={("t", 0): 0}), 1.0).readings(),
+        ("job_worker",): MonitoredWorker("a", WorkCounters(), lambda: lease).readings(),
+        ("job_worker", "webhook_worker"): MonitoredDeliveries(
+            "a", deliveries, lambda: lease, lambda: [endpoint]
+        ).readings(),
+        ("relay",): monitored_relay().readings(),
+        ("watch",): [one for answer in watched for one in readings(answer, WatchCounts())],
+    }
+
+    of_process = {"pipeline", "consumer"}
+    for processes, found in reported.items():
+        listed = {
+            name: kind for name, kind in catalogue().items() if {kind.process, kind.also} & {*processes}
+        }
+        assert {one.name: set(one.labels) - of_process for one in found} == {
+            name: set(kind.labels) - of_process for name, kind in listed.items()
+        }
 
 
 def flowing() -> Assessment:

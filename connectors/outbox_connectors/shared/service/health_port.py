@@ -9,11 +9,14 @@ from dataclasses import asdict
 from http import HTTPStatus
 from typing import Any, Protocol
 
-from prometheus_client.core import Metric
-from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
+from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from outbox_connectors.errors import Unreachable
+from outbox_connectors.shared.service.exposition import exposition
 from outbox_connectors.shared.service.http_port import JSON, PLAIN, HttpPort, Reply
+from outbox_connectors.shared.service.metrics import (
+    MetricReading,
+)
 
 
 class Monitored(Protocol):
@@ -23,8 +26,8 @@ class Monitored(Protocol):
         """Return a dataclass with the attributes `healthy`, for readiness, and `alive`, for liveness."""
         ...
 
-    def collect(self) -> Iterator[Metric]:
-        """Yield the metrics."""
+    def readings(self) -> Iterator[MetricReading]:
+        """Yield the current values of the metrics."""
         ...
 
 
@@ -37,7 +40,7 @@ def open_health_port(shown: Monitored, host: str, port: int) -> Iterator[int]:
 
     def reply(path: str) -> Reply:
         if path == "/metrics":
-            return Reply(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(shown))
+            return Reply(HTTPStatus.OK, CONTENT_TYPE_LATEST, exposition(shown.readings()))
         if path not in ("/", "/health", "/healthz", "/livez"):
             return Reply(HTTPStatus.NOT_FOUND, PLAIN, b"try /health or /metrics\n")
         health = shown.health()

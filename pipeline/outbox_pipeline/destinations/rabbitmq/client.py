@@ -21,9 +21,12 @@ from outbox_connectors.definition import RabbitMQ
 from outbox_connectors.errors import AccessDenied, DefinitionError, LoginFailed, Unreachable
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.clients import secret_reference
+from outbox_connectors.shared.service.metrics import (
+    readings_by,
+)
 from outbox_connectors.shared.text.formatting import count
 from outbox_pipeline.connect.transport import TimedSession, read_limited_content
-from outbox_pipeline.destinations.protocol import DestinationSample, Gauge, Part
+from outbox_pipeline.destinations.protocol import DestinationSample, Part
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.plan import ObjectPlan, Removal, State, StillUsed, blocked, removal_of
 from outbox_pipeline.servers.postgres.positions import APPLY
@@ -459,11 +462,9 @@ def sample_of(
         consumers = "" if queue.consumers is None else count(queue.consumers, "consumer")
         depth = "not counted yet" if queue.messages is None else count(queue.messages, "message")
         parts.append(Part("queue", queue.name, consumers, depth))
-    messages = {one.name: one.messages for one in queues or () if one.messages is not None}
-    readers = {one.name: one.consumers for one in queues or () if one.consumers is not None}
-    gauges = (
-        Gauge("outbox_queue_messages", "Messages in a bound RabbitMQ queue.", "queue", messages),
-        Gauge("outbox_queue_consumers", "Consumers of a bound RabbitMQ queue.", "queue", readers),
+    readings = (
+        *readings_by("outbox_queue_messages", "queue", {one.name: one.messages for one in queues or ()}),
+        *readings_by("outbox_queue_consumers", "queue", {one.name: one.consumers for one in queues or ()}),
     )
     document = {
         "exchange": exchange,
@@ -473,4 +474,4 @@ def sample_of(
         "queues": None if queues is None else [one._asdict() for one in queues],
     }
     notes = (note,) if note else ()
-    return DestinationSample(tuple(parts), tuple(faults), notes, () if queues is None else gauges, document)
+    return DestinationSample(tuple(parts), tuple(faults), notes, readings, document)
