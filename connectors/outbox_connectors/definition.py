@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final, Self, get_args
 from outbox_connectors import value_types as types
 from outbox_connectors.errors import UsageError
 from outbox_connectors.shared.text.masking import Secret, is_secret
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_connectors.value_types import FLAG, SECRET, TEXT, key, none_if_absent, section
 
 MAX_SHARDS: Final = 64
@@ -239,7 +240,8 @@ class Postgres:
     def connector(self) -> ConnectorLogin:
         """The connector's connection settings. Raises UsageError if the pipeline has no connector."""
         if self.login is None:
-            raise UsageError("this pipeline has no connector", remedy="outboxctl relay publishes its events")
+            remedy = f"{outboxctl('relay')} publishes its events"
+            raise UsageError("this pipeline has no connector", remedy=remedy)
         return self.login
 
 

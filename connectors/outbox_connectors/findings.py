@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from outbox_connectors.shared.text.shell import MAX_COMMAND_BYTES
+from outbox_connectors.shared.text.shell import MAX_COMMAND_BYTES, Command, Sentence, sentence
 
 SUMMARY_CHARACTERS = 140  # with a severity and a code, this fills two lines of 100 columns
 _ASIDE = re.compile(r'\([^()]*\)|"[^"]*"')
@@ -24,6 +24,15 @@ class Severity(StrEnum):
     OK = "ok"
     WARNING = "warning"
     CRITICAL = "critical"
+
+    @property
+    def rank(self) -> int:
+        """0, 1 or 2. A more urgent severity has a higher rank."""
+        return list(Severity).index(self)
+
+    def at_least(self, *others: Severity) -> Severity:
+        """Return the most urgent of this severity and the others."""
+        return max((self, *others), key=lambda severity: severity.rank)
 
 
 class FindingKind(StrEnum):
@@ -46,11 +55,12 @@ class NextStep:
     Commands that are too long to run are dropped, and the advice says so.
     """
 
-    advice: str = ""
-    commands: tuple[str, ...] = ()
+    advice: str | Sentence = ""
+    commands: tuple[Command, ...] = ()
 
     def __post_init__(self) -> None:
-        if len(self.command_line.encode(errors="replace")) > MAX_COMMAND_BYTES:
+        words = " && ".join(" ".join(command.words) for command in self.commands)
+        if len(words.encode(errors="replace")) > MAX_COMMAND_BYTES:
             note = "The command is too long for a shell, so write the statements to a file and run that"
             object.__setattr__(self, "advice", self.without_commands(note).advice)
             object.__setattr__(self, "commands", ())
@@ -60,22 +70,27 @@ class NextStep:
 
     def __str__(self) -> str:
         """Format the step for a one-line error. The advice follows any commands as a shell comment."""
-        return "  # ".join(part for part in (self.command_line, self.advice) if part)
+        return "  # ".join(filter(None, (self.command_line, str(self.advice))))
+
+    @property
+    def command_lines(self) -> tuple[str, ...]:
+        """The commands as they are printed."""
+        return tuple(map(str, self.commands))
 
     @property
     def command_line(self) -> str:
-        return " && ".join(self.commands)
+        return " && ".join(self.command_lines)
 
-    def without_commands(self, note: str) -> NextStep:
+    def without_commands(self, note: str | Sentence) -> NextStep:
         """Return the step with a note in place of its commands, for output that cannot show them whole."""
-        return NextStep(". ".join(filter(None, (self.advice, note))))
+        return NextStep(sentence("{}. {}", self.advice, note) if self.advice else note)
 
-    def labelled(self) -> list[tuple[str, str]]:
+    def labelled(self) -> list[tuple[str, str | Sentence]]:
         """Return `("do", advice)` and `("run", command line)`, leaving out a part that is empty."""
         return [(label, text) for label, text in (("do", self.advice), ("run", self.command_line)) if text]
 
     def document(self) -> dict[str, object]:
-        return {"advice": self.advice, "commands": list(self.commands)}
+        return {"advice": str(self.advice), "commands": list(self.command_lines)}
 
 
 class Detail(NamedTuple):
@@ -129,8 +144,8 @@ class Finding:
     def labelled(self) -> list[Detail]:
         """Return what is shown below the summary: the details, and then the rest of the cause."""
         rows = list(self.details)
-        for number, sentence in enumerate(_sentences(self.cause)[1:]):
-            rows.append(Detail("" if number else "detail", sentence))
+        for number, text in enumerate(_sentences(self.cause)[1:]):
+            rows.append(Detail("" if number else "detail", text))
         return rows
 
     def document(self) -> dict[str, object]:
@@ -143,6 +158,11 @@ class Finding:
             "source": self.source,
             "evidence": dict(self.evidence),
         }
+
+
+def worst(findings: Iterable[Finding]) -> Severity:
+    """Return the severity of the worst finding, or OK if there is none."""
+    return Severity.OK.at_least(*(finding.severity for finding in findings))
 
 
 def _sentences(text: str) -> list[str]:

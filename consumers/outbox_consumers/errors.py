@@ -40,10 +40,8 @@ from functools import cache
 
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable, UsageError
 from outbox_connectors.shared.text.escaping import escape_log_record
-from outbox_connectors.shared.text.shell import log_as_invoked
 
-# The filters are added here because every module that uses the package's logger imports this one.
-logging.getLogger("outbox_consumers").addFilter(log_as_invoked)
+# The filter is added here because every module that uses the package's logger imports this one.
 logging.getLogger("outbox_consumers").addFilter(escape_log_record)
 
 __all__ = [

@@ -58,6 +58,7 @@ from outbox_connectors.shared.clients.drivers import (
     sqlstate_of,
 )
 from outbox_connectors.shared.clients.table_schemas import with_schema
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import memory_outbox
 from outbox_pipeline import sql as statements
 from outbox_pipeline.outbox_table import (
@@ -614,13 +615,14 @@ def _execute_insert(insert: _Statement) -> Steps[Rows]:
 
         if state == errors.UndefinedTable.sqlstate and "_dedup" in message:
             raise UsageError(
-                "the table of dedup keys does not exist", remedy="run outboxctl apply, or your migrations"
+                "the table of dedup keys does not exist",
+                remedy=f"run {outboxctl('apply')}, or your migrations",
             ) from error
 
         if state == errors.UndefinedColumn.sqlstate and _has_header_columns(insert):
             remedy = (
-                "roll back, declare the column in outbox.header_columns, "
-                "and run outboxctl apply or your migrations"
+                f"roll back, declare the column in outbox.header_columns, and run {outboxctl('apply')} or "
+                "your migrations"
             )
             raise UsageError(f"a header column is missing: {message}", remedy=remedy) from error
 

@@ -4,17 +4,29 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
 
-from outbox_connectors.shared.text import shell
-from outbox_pipeline.cli import COMMANDS
+from outbox_pipeline.cli import COMMANDS, cli
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("connectors/outbox_connectors", "pipeline/outbox_pipeline", "consumers/outbox_consumers")
 FILES = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
+OPEN_SESSIONS = ("connect_as_admin", "connect", "Connection", "open_pipeline")
+# These modules name commands in help texts, in files or comments that they write, or as a finding's source.
+STORE_OR_DOCUMENT_COMMANDS = {
+    "shard_layout",
+    "definition",
+    "description",
+    "doctor",
+    "monitoring",
+    "polled_table",
+}
 VALUE = "\0"
 PROGRAM = (
     rf"(?:outboxctl (?:{'|'.join(COMMANDS)}|-[a-z-]+)|(?:psql|curl|pg_[a-z]+) -[a-zA-Z-]+"
@@ -55,7 +67,7 @@ def faults(source: str) -> Iterator[int]:
     session_names = {
         argument
         for call in calls
-        if ast.unparse(call.func).endswith(("connect_as_admin", "connect", "Connection", "open_pipeline"))
+        if ast.unparse(call.func).endswith(OPEN_SESSIONS)
         for argument in (*call.args, *(keyword.value for keyword in call.keywords))
     }
     for node in ast.walk(tree):
@@ -67,7 +79,8 @@ def faults(source: str) -> Iterator[int]:
             yield node.lineno
     for call in calls:
         name = ast.unparse(call.func)
-        is_builder = name == "shell.command" or (name == "command" and "text.shell import" in source)
+        is_builder = name in ("shell.command", "outboxctl")
+        is_builder |= name == "command" and re.search(r"text.shell import .*\bcommand\b", source) is not None
         if (is_builder and VALUE in text_of(call.args[0])) or name in ("shlex.quote", "shlex.join"):
             yield call.lineno
 
@@ -82,15 +95,66 @@ def test_printed_shell_commands_are_always_built_with_the_quoting_helper() -> No
     assert not found, f"use shell.command in {' '.join(sorted(found))}"
 
 
-def test_every_printed_command_starts_with_a_program_the_output_formatter_knows() -> None:
+def test_every_suggested_outboxctl_command_exists_and_has_the_options_that_it_is_given() -> None:
     templates = {
         text_of(node.args[0])
         for path in FILES
         for node in ast.walk(ast.parse(path.read_text("utf-8")))
-        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("command", "shell.command") and node.args
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "outboxctl"
     }
-    programs = {template.split()[0] for template in templates} - {"{}", VALUE}
-    assert [program for program in programs if not re.fullmatch(shell.PROGRAMS, program)] == []
+    assert "relay --init" in templates
+    assert [one for one in sorted(templates) if not one.startswith("{}") and not is_accepted(one)] == []
+
+
+def is_accepted(template: str) -> bool:
+    command, words = cli, template.split()
+    while words and isinstance(command, click.Group) and words[0].islower() and words[0][0] != "-":
+        command = command.get_command(click.Context(command), words.pop(0))
+    if command in (None, cli):
+        return False
+    known = {name for option in command.get_params(click.Context(command)) for name in option.opts}
+    return known.issuperset(word for word in words if word.startswith("--"))
+
+
+def test_no_message_spells_out_an_outboxctl_command() -> None:
+    """As a value, it is printed as `python manage.py outboxctl ...` where that is needed."""
+    spelled_out = re.compile(rf"outboxctl (?:{'|'.join(COMMANDS)})\b")
+    found = set()
+    for path in FILES:
+        tree = ast.parse(path.read_text("utf-8"))
+        exempt = {inner for node in ast.walk(tree) if is_no_message(node) for inner in ast.walk(node)}
+        texts = (node for node in ast.walk(tree) if isinstance(node, ast.Constant) and node not in exempt)
+        if any(spelled_out.search(str(text.value)) for text in texts):
+            found.add(path.stem)
+    assert found == STORE_OR_DOCUMENT_COMMANDS
+
+
+def is_no_message(node: ast.AST) -> bool:
+    """Return whether a node is a docstring, a help text or the name of a session."""
+    if isinstance(node, ast.Expr):
+        return isinstance(node.value, ast.Constant)
+    if isinstance(node, ast.keyword):
+        return node.arg in ("help", "epilog", "application_name")
+    if isinstance(node, ast.Call):
+        return ast.unparse(node.func).endswith(OPEN_SESSIONS)
+    target = ast.unparse(node).partition(" = ")[0] if isinstance(node, ast.Assign | ast.AnnAssign) else ""
+    return re.search("(?i)application|session|sender", target) is not None
+
+
+def test_no_command_is_formatted_while_a_module_is_imported() -> None:
+    """The way of invocation is not known yet."""
+    program = """
+import importlib, pkgutil
+from outbox_connectors.shared.text import shell
+
+shell.Outboxctl.__str__ = None
+for name in ("outbox_connectors", "outbox_consumers", "outbox_pipeline"):
+    for module in pkgutil.walk_packages(importlib.import_module(name).__path__, f"{name}."):
+        if ".django" not in module.name:
+            importlib.import_module(module.name)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize(

@@ -171,7 +171,7 @@ def test_an_outbox_in_the_publication_except_list_is_reported_and_repaired(scene
         assert "has public.outbox in its EXCEPT list" in ask(scene, "plan").out
         assert "publication others" not in ask(scene, "destroy", "--data", "--dry-run").out
 
-        repair, _ = scene.expect("table_not_published").next_step.commands
+        repair, _ = scene.expect("table_not_published").next_step.command_lines
         conn.execute(shlex.split(repair)[-1])
 
     assert not query(

@@ -45,7 +45,7 @@ def change(scene: Scene, **properties: str) -> None:
 
 def follow(scene: Scene, verdict: Verdict) -> None:
     """Run each command of the next step as it is printed."""
-    for command in verdict.next_step.commands:
+    for command in verdict.next_step.command_lines:
         words = command.split()[1:]
 
         def run(words: list[str] = words) -> bool:

@@ -188,7 +188,7 @@ def test_a_standby_is_not_failover_ready_until_the_slot_is_synchronized(
         standby.expect(own, "connector_down", acted)
         slot = read_slots(conn)["own"]
         for shown, remains in ((replace(slot, restart_lsn=1), True), (slot, False)):
-            conn.execute(shlex.split(drop_on_standby(shown))[-1].encode())
+            conn.execute(shlex.split(str(drop_on_standby(shown)))[-1].encode())
             assert ("own" in read_slots(conn)) is remains
 
 

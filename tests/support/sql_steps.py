@@ -17,6 +17,7 @@ import outbox_pipeline
 from outbox_connectors.definition import Capture, Definition, OutboxColumns
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding
+from outbox_connectors.shared.text.shell import Command
 from outbox_pipeline import provision
 from outbox_pipeline.connect.answers import exceptions
 from outbox_pipeline.database_checks import (
@@ -46,7 +47,7 @@ from support.watch_samples import HEALTHY, NAMES, POSTGRES, PUBLICATION, SLOT, W
 
 PACKAGE = Path(outbox_pipeline.__file__).parent
 BUILDERS = ("psql", "alter_script", "step_sql.script", "tables.alter_script")
-Printer = Callable[[Connection, Definition], Iterator[str]]
+Printer = Callable[[Connection, Definition], Iterator[Command | str]]  # commands, and SQL scripts
 
 
 @dataclass(frozen=True)
@@ -86,7 +87,7 @@ def recording_callers(callers: set[str]) -> Iterator[None]:
         sys.setprofile(None)
 
 
-def _commands(*findings: Finding) -> Iterator[str]:
+def _commands(*findings: Finding) -> Iterator[Command | str]:
     return (command for finding in findings for command in finding.next_step.commands)
 
 
@@ -96,13 +97,13 @@ def _scripts(*texts: str) -> list[str]:
     return found
 
 
-def _of_unpublished_outbox(*_: object) -> Iterator[str]:
+def _of_unpublished_outbox(*_: object) -> Iterator[Command | str]:
     unpublished = SAMPLES["table_not_published"][0]
     for sample in (unpublished, samples.with_outbox(unpublished, unlogged=True)):
         yield from samples.verdict(sample).next_step.commands
 
 
-def _of_the_watch(_: Connection, definition: Definition) -> Iterator[str]:
+def _of_the_watch(_: Connection, definition: Definition) -> Iterator[Command | str]:
     of_tables = replace(HEALTHY, names=replace(NAMES, target=CommandTarget(capture=Capture.TABLES)))
     further = (
         lasting(samples.with_postgres(HEALTHY, publication=replace(PUBLICATION, row_filter=True))),
@@ -126,7 +127,7 @@ def _of_the_watch(_: Connection, definition: Definition) -> Iterator[str]:
 
 
 def _of_connector(tables: str, **properties: str) -> Printer:
-    def print_steps(conn: Connection, _: Definition) -> Iterator[str]:
+    def print_steps(conn: Connection, _: Definition) -> Iterator[Command | str]:
         config = {
             "plugin.name": "pgoutput",
             "database.user": "shop_app",
@@ -155,12 +156,12 @@ def _of_connector(tables: str, **properties: str) -> Printer:
     return print_steps
 
 
-def _of_plan(conn: Connection, definition: Definition) -> Iterator[str]:
+def _of_plan(conn: Connection, definition: Definition) -> Iterator[Command | str]:
     plans = [step.plan() for step in provision.postgres_steps(Pipeline(conn, definition))]
     yield from _scripts(*(planned.remedy for planned in plans))
 
 
-def _of_another_role(conn: Connection, definition: Definition) -> Iterator[str]:
+def _of_another_role(conn: Connection, definition: Definition) -> Iterator[Command | str]:
     conn.execute("SET ROLE shop_app")
     yield from _scripts(auxiliary.plan_heartbeat(conn, definition).remedy)
     yield from _scripts(auxiliary.plan_upgrade("gap", conn, definition).remedy)
@@ -174,7 +175,7 @@ def _of_another_role(conn: Connection, definition: Definition) -> Iterator[str]:
     )
 
 
-def _of_refusals(conn: Connection, definition: Definition) -> Iterator[str]:
+def _of_refusals(conn: Connection, definition: Definition) -> Iterator[Command | str]:
     with pytest.raises(Refused) as referenced:
         tables.refuse_referenced(conn, definition.outbox.table)
 
@@ -185,12 +186,12 @@ def _of_refusals(conn: Connection, definition: Definition) -> Iterator[str]:
     yield from _scripts(referenced.value.remedy, taken_over.value.remedy)
 
 
-def _of_doctor(conn: Connection, definition: Definition) -> Iterator[str]:
+def _of_doctor(conn: Connection, definition: Definition) -> Iterator[Command | str]:
     yield from _commands(*delete_exemptions.check(conn, definition.outbox.table))
     yield from _commands(*maintenance_rights.check(conn, definition))
 
 
-def _of_reconciliation(_: Connection, definition: Definition) -> Iterator[str]:
+def _of_reconciliation(_: Connection, definition: Definition) -> Iterator[Command | str]:
     with Reconciler(definition) as reconciler:
         yield from reconciler.step().repair
 

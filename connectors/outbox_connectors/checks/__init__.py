@@ -2,7 +2,7 @@
 
 The checks contact no server. A configuration that this project generates has no findings.
 
-To add a check, add the function to its module's `RULES`, and classify the finding code in `finding_kinds`.
+To add a check, add the function to its module's `RULES`, and give its code a row in `codes`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from outbox_connectors.checks import (
+    custom_format,
     heartbeat_rules,
     liveness_rules,
     renamed_rules,
@@ -21,7 +22,8 @@ from outbox_connectors.checks import (
     tombstone_rules,
     value_rules,
 )
-from outbox_connectors.checks.finding_kinds import W, adapt_remedy, has_standard_columns, mistake
+from outbox_connectors.checks.codes import Trait, has_trait, row_of
+from outbox_connectors.checks.finding_kinds import W, mistake
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View
 from outbox_connectors.connector.versions import (
     FIXES_COPY_PAGES,
@@ -35,8 +37,9 @@ from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.masking import holds_reference
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 
-__all__ = ["CapturedTable", "Finding", "Severity", "TableColumn", "check", "releases", "retention", "worst"]
+__all__ = ["CapturedTable", "Finding", "Severity", "TableColumn", "check", "releases", "retention"]
 
 _VERSIONS: Final = "docs/reference/versions.md"
 _RULES: Final = (
@@ -78,16 +81,16 @@ def check(
 
     if not view.is_for_outbox:
         findings = [
-            finding for finding in findings if finding.code in _OF_ANY_CONNECTOR or finding.any_format
+            finding for finding in findings if has_trait(finding, Trait.ANY_CONNECTOR) or finding.any_format
         ]
         table = None
 
-    is_standard = not own_format and has_standard_columns(view)
+    is_standard = not own_format and custom_format.has_standard_columns(view)
     if table is not None:
         rules = table_rules.RULES if is_standard else table_rules.FOREIGN_RULES
         findings += [finding for rule in rules for finding in rule(view, table)]
     if not is_standard:
-        findings = [adapt_remedy(finding, view) for finding in findings]
+        findings = [custom_format.adapted(finding, view) for finding in findings]
 
     findings = [
         replace(finding, severity=Severity.OK) if finding.kind is FindingKind.DIFFERS else finding
@@ -96,41 +99,8 @@ def check(
     findings = [finding for finding in findings if not _about_a_reference(finding, view)]
     findings += _references(view)
 
-    order = (Severity.CRITICAL, Severity.WARNING, Severity.OK)
     kinds = (*FindingKind, None)
-    return sorted(findings, key=lambda finding: (order.index(finding.severity), kinds.index(finding.kind)))
-
-
-# The findings that also hold for a connector of ordinary tables.
-_OF_ANY_CONNECTOR: Final = frozenset(
-    (
-        *(
-            "connector_class",
-            "topic_prefix",
-            "slot_failover",
-            "slot_drop_on_stop",
-            "offset_mismatch_strategy",
-        ),
-        *("errors_tolerance", "event_failures", "producer_acks", "producer_idempotence", "flush_lsn_source"),
-        *("literal_secret", "logged_payloads", "no_tls", "status_interval", "queue_size", "message_prefixes"),
-        *("misspelt_option", "misspelt_value", "renamed_option", "unlisted_alias", "untyped_alias"),
-        *("heartbeat_query_unused", "lsn_flush_mode"),
-    )
-)
-# Findings that depend on a whole group of properties. Other findings list theirs in `Finding.assumes`.
-_OF_THE_ROUTER: Final = frozenset(
-    (
-        "contract_columns",
-        "contract_headers",
-        "no_delegate",
-        "no_predicate",
-        "no_router",
-        "op_invalid_behavior",
-        "predicate_pattern",
-        "route_regex",
-    )
-)
-_OF_MESSAGES: Final = frozenset(("excluded_heartbeats", "no_heartbeat", "foreign_messages", "bare_heartbeat"))
+    return sorted(findings, key=lambda finding: (-finding.severity.rank, kinds.index(finding.kind)))
 
 
 def _applies_to_version(finding: Finding, debezium: Version | None) -> bool:
@@ -142,16 +112,8 @@ def _about_a_reference(finding: Finding, view: View) -> bool:
 
     Only a Connect worker can resolve such a value, so the finding may be wrong.
     """
-    for key in view.references:
-        if key in finding.assumes:
-            return True
-        if finding.code in _OF_THE_ROUTER and key.startswith(("transforms", "predicates", "value.converter")):
-            return True
-        if finding.code in _OF_MESSAGES and key.startswith(("message.prefix", "heartbeat", "table.")):
-            return True
-        if finding.code == "topic_creation" and key.startswith("topic.creation.default."):
-            return True
-    return False
+    group = row_of(finding.code).reads
+    return any(key in finding.assumes or key.startswith(group) for key in view.references)
 
 
 def _references(view: View) -> Iterator[Finding]:
@@ -186,8 +148,10 @@ def releases(*, debezium: Version | None, connect: Version | None, has_outbox: b
     cause = f"Debezium {debezium} can lose rows without an error: {'; '.join(losses)}. "
     remedy = f"upgrade to {FIXES_COPY_PAGES} or later"
     if has_outbox:
-        cause += "The reconciliation detects such rows, and outboxctl recover publishes them"
-        remedy += "; until then, keep the outbox's row trigger and let outboxctl watch send the heartbeats"
+        cause += f"The reconciliation detects such rows, and {outboxctl('recover')} publishes them"
+        remedy += (
+            f"; until then, keep the outbox's row trigger and let {outboxctl('watch')} send the heartbeats"
+        )
     else:
         cause += "Without an outbox, such rows cannot be identified"
     return [mistake("old_debezium", W, cause, remedy, _VERSIONS)]
@@ -239,9 +203,3 @@ def retention(
         step = NextStep("grant this Kafka user DESCRIBE_CONFIGS on the event topics")
         findings.append(Finding("topics_not_checked", Severity.OK, cause, step))
     return findings
-
-
-def worst(findings: list[Finding]) -> Severity:
-    """Return the severity of the worst finding, or OK if there is none."""
-    order = (Severity.OK, Severity.WARNING, Severity.CRITICAL)
-    return max((finding.severity for finding in findings), key=order.index, default=Severity.OK)

@@ -17,12 +17,16 @@ from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.profile import ALL_PREFIXES
 from outbox_connectors.connector.versions import FIXES_COMMIT_OFFSETS
 from outbox_connectors.findings import Finding
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 
 _QUERY: Final = "heartbeat.action.query"
 _INTERVAL: Final = "heartbeat.interval.ms"
-_TABLE: Final = (
-    f"capture a heartbeat table, and let {_QUERY} write to it with {_INTERVAL}=10000. Alternatively, "
-    "set this up with outboxctl adopt, apply and watch"
+_TABLE: Final = sentence(
+    "capture a heartbeat table, and let {} write to it with {}=10000. Alternatively, set this up with {}, "
+    "apply and watch",
+    _QUERY,
+    _INTERVAL,
+    outboxctl("adopt"),
 )
 
 
@@ -34,7 +38,7 @@ def _bare_heartbeat(view: View) -> Iterator[Finding]:
             f"{_INTERVAL} is set without a heartbeat query: Debezium {view.debezium} then stores unsafe "
             "offsets, and loses rows at a restart"
         )
-        remedy = f"set {_INTERVAL}=0 and run outboxctl watch, or set {_QUERY}"
+        remedy = f"set {_INTERVAL}=0 and run {outboxctl('watch')}, or set {_QUERY}"
         yield mistake("bare_heartbeat", C, cause, remedy, "Debezium dbz#76")
         return
     cause = f"{_INTERVAL} without {_QUERY} does not advance the slot while only other tables change"

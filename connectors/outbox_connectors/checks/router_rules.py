@@ -14,7 +14,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from outbox_connectors.checks.finding_kinds import C, W, has_standard_columns, mistake
+from outbox_connectors.checks.custom_format import has_standard_columns
+from outbox_connectors.checks.finding_kinds import C, W, mistake
 from outbox_connectors.checks.renamed_rules import CONVERTER
 from outbox_connectors.connector import ignored_properties, topic_routes
 from outbox_connectors.connector.config_view import View, is_invalid_pattern, is_plain_name, matches

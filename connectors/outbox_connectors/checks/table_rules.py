@@ -14,6 +14,7 @@ from outbox_connectors.connector.versions import DROPS_ERROR_ON_MISSING, FIXES_C
 from outbox_connectors.connector.wire_form import placements
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.record import COLUMNS, Place
+from outbox_connectors.shared.text.shell import outboxctl
 
 _LAST_DIGIT: Final = re.compile(r"(?<=\d)\d$")  # of a number such as a year or a date
 _TIMESTAMP: Final = "table.field.event.timestamp"
@@ -76,7 +77,7 @@ def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
     severity = Severity.CRITICAL if loses else Severity.WARNING
     cause = "the outbox has no row trigger, so rows that COPY writes to the same page share one WAL position"
     cause += "; a restart in the middle of such a page loses its remaining rows" if loses else ""
-    yield mistake("no_row_trigger", severity, cause, "run outboxctl apply", "Debezium dbz#1554")
+    yield mistake("no_row_trigger", severity, cause, f"run {outboxctl('apply')}", "Debezium dbz#1554")
 
 
 def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:

@@ -14,6 +14,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from outbox_connectors.checks import renamed_rules
+from outbox_connectors.checks.codes import Trait, row_of
 from outbox_connectors.checks.finding_kinds import MEASURED, C, W, mistake
 from outbox_connectors.connector import ignored_properties
 from outbox_connectors.connector.config_view import FOLLOW_THE_SLOT, View, is_plain_name
@@ -30,6 +31,7 @@ from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.shared.clients.local_host import is_local
 from outbox_connectors.shared.text.masking import is_literal_secret
+from outbox_connectors.shared.text.shell import outboxctl
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +55,6 @@ _MAY_HAVE_DROPPED: Final = (
     ". Before you do, check {} for dropped rows. If there are none, the change has no effect. Otherwise, "
     "correct the cause and send the rows again, because such a row will then stop the connector"
 )
-# These concern only the slot, so they do not apply to a connector that stops after its snapshot.
-_OF_STREAMING: Final = ("slot_drop_on_stop", "lsn_flush_mode", "flush_lsn_source")
 EXPECTATIONS: Final = (
     Expectation(
         "connector_class", "connector.class", (DEBEZIUM_POSTGRES, "PostgresConnector", "Postgres"), "", C,
@@ -151,7 +151,7 @@ def _expectations(view: View) -> Iterator[Finding]:
         value = view.get(wanted.key) or wanted.default
         if value.lower() in {good.lower() for good in wanted.good}:
             continue
-        if wanted.code in _OF_STREAMING and not view.streams:
+        if Trait.STREAMING in row_of(wanted.code).traits and not view.streams:
             continue
 
         unset = f"{wanted.key} is not set, and its default ({value})" if value else f"{wanted.key} (not set)"
@@ -278,7 +278,7 @@ def _flush_by_driver(view: View) -> Iterator[Finding]:
             "captured tables are idle. If that happens, the next restart fails"
         )
         remedy = (
-            "run outboxctl connectors offsets show. If the offset is not behind the slot, set "
+            f"run {outboxctl('connectors offsets show')}. If the offset is not behind the slot, set "
             "lsn.flush.mode=connector. Otherwise, first wait until the connector has delivered another change"
         )
         yield mistake("lsn_flush_mode", W, cause, remedy, assumes=keys, any_format=True)

@@ -22,6 +22,7 @@ from outbox_connectors.connector.record_format import (
     renames_heartbeats,
 )
 from outbox_connectors.definition import Definition
+from outbox_connectors.shared.text.shell import outboxctl
 
 EXCLUDED: Final = "message.prefix.exclude.list"
 # These properties determine the connector's data source, the key of its offsets, and the captured messages.
@@ -59,8 +60,8 @@ def why_foreign(definition: Definition, live: Mapping[str, str]) -> str | None:
     value = shown(key, live[key]) if live.get(key) else "absent"
     more = f", and {len(differing) - 1} more" if len(differing) > 1 else ""
     return (
-        f"connector {definition.connect.connector} was not created by outboxctl apply: its {key} is {value}, "
-        f"but should be {wanted or 'absent'}{more}"
+        f"connector {definition.connect.connector} was not created by {outboxctl('apply')}: its {key} is "
+        f"{value}, but should be {wanted or 'absent'}{more}"
     )
 
 

@@ -26,6 +26,7 @@ from outbox_connectors.connector.record_format import (
 from outbox_connectors.connector.versions import FIXES_COMMIT_OFFSETS, OLDEST_POSTGRES, PROVISIONING, Version
 from outbox_connectors.definition import MIN_IN_SYNC, USUAL_REPLICAS, Definition, TableName, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.shell import outboxctl
 
 # An adopted connector gets only these properties from the profile: its data source, and exactly-once.
 _SOURCE: Final = (
@@ -371,7 +372,8 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
         return ()
 
     remedy = (
-        "set watch.heartbeat_interval (10s) and run `outboxctl watch`: that setup is not known to lose events"
+        f"set watch.heartbeat_interval (10s) and run `{outboxctl('watch')}`: that setup is not known to lose "
+        "events"
     )
     if debezium < FIXES_COMMIT_OFFSETS:
         cause = (

@@ -35,6 +35,7 @@ from outbox_connectors.connector.record_format import (
 )
 from outbox_connectors.definition import Definition, Encoding, ManagedBy, Payload, Placement
 from outbox_connectors.shared.text.masking import HIDDEN, holds_reference
+from outbox_connectors.shared.text.shell import outboxctl
 
 _SIMPLE_HEADERS: Final = "org.apache.kafka.connect.storage.SimpleHeaderConverter"
 _EVERY_TYPE: Final = re.compile(r"\^?\((?:\?<\w+>)?\.[*+]\)\$?")  # one group that matches everything
@@ -84,7 +85,7 @@ def remedy(deviation: Deviation, definition: Definition) -> str:
     key, file = shown_name(deviation.key), definition.source
     connector = f"connector {definition.connect.connector}"
     if definition.connect.managed_by is ManagedBy.OUTBOXCTL:
-        connector += " (outboxctl connectors register --accept-change)"
+        connector += f" ({outboxctl('connectors register --accept-change')})"
 
     if deviation.is_extra:
         what = f"transformation {key.split('.')[1]}" if key.startswith("transforms.") else key

@@ -16,6 +16,7 @@ from outbox_connectors.definition_file import connect_login, loading, preserved_
 from outbox_connectors.definition_file.nodes import Items, Kind, Members, Node, Scalar
 from outbox_connectors.errors import DefinitionError, OutboxError
 from outbox_connectors.shared.text.masking import PROVIDER_REFERENCE
+from outbox_connectors.shared.text.shell import outboxctl
 
 DEFAULT_FILE = "outbox.yaml"
 FILE_VARIABLE = "OUTBOX_FILE"
@@ -44,7 +45,7 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
         with path.open("rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError:
-        remedy = "run outboxctl init PIPELINE, or specify another file with -f FILE or $OUTBOX_FILE"
+        remedy = f"run {outboxctl('init PIPELINE')}, or specify another file with -f FILE or $OUTBOX_FILE"
         raise DefinitionError("no such file", where=where, remedy=remedy) from None
     except IsADirectoryError:
         raise DefinitionError("is a directory", where=where, remedy="specify a file in it") from None
@@ -88,7 +89,7 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
         raise DefinitionError("is nested too deeply", where=source) from None
 
     if root is None:
-        raise DefinitionError("is empty", where=source, remedy="remove it and run outboxctl init NAME")
+        raise DefinitionError("is empty", where=source, remedy=f"remove it and run {outboxctl('init NAME')}")
 
     try:
         tree = _Tree(source, environ).node(root)

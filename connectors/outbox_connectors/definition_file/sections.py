@@ -32,6 +32,7 @@ from outbox_connectors.definition_file.preserved_properties import ABSENT, SECRE
 from outbox_connectors.record import MAX_HEADER_COLUMNS
 from outbox_connectors.shared.clients import kafka_refusals, secret_reference
 from outbox_connectors.shared.text.masking import Secret, holds_reference, refers_to_provider
+from outbox_connectors.shared.text.shell import outboxctl
 
 _AMQP_PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _AMQP_NAME_BYTES: Final = 255
@@ -115,7 +116,7 @@ def unshardable_key(definition: Definition) -> tuple[str, str] | None:
 def _without_connector(root: Section, definition: Definition) -> Definition:
     """Validate a definition without Kafka, and return it with its Kafka-only settings cleared."""
     if definition.postgres.shards > 1:
-        remedy = "remove it; the relay's stripes are set by outboxctl relay --init --stripes"
+        remedy = f"remove it; the relay's stripes are set by {outboxctl('relay --init --stripes')}"
         raise root.section("postgres").fault("shards", "applies only to connectors", remedy)
     if not definition.ownership.our_format:
         problem = (
@@ -252,7 +253,7 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
     if not client.get("bootstrap.servers"):
         raise section.fault("client", "has no bootstrap.servers", 'add bootstrap.servers: "host:9092"')
     if (refusal := kafka_refusals.find_problem(client)) is not None:
-        raise section.key_fault("client", refusal.key, refusal.problem, refusal.remedy)
+        raise section.key_fault("client", refusal.where, refusal.problem, refusal.remedy)
     _check_sizes(section, "client", "batch.size", "message.max.bytes")
 
     template = section.value("topic")

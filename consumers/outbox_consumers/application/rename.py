@@ -19,6 +19,7 @@ from psycopg.rows import class_row
 from psycopg.types.json import Jsonb
 
 from outbox_connectors.errors import Failed, Refused, nearest
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import durable, sql
 from outbox_consumers.application import Application
 from outbox_consumers.application.positions import Resumption, find_resumption, read_positions, resume
@@ -185,7 +186,7 @@ def unknown_name(app: Application, former_name: str, groups: Sequence[StoredGrou
     others = {group.consumer for group in groups} - {app.name}
     return Failed(
         f"{app.table} has nothing under the name {former_name}",
-        remedy=nearest(former_name, others) if others else "list the names with outboxctl inbox status",
+        remedy=nearest(former_name, others) if others else f"list the names with {outboxctl('inbox status')}",
     )
 
 

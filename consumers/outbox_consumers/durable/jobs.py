@@ -25,6 +25,7 @@ from outbox_connectors.shared.clients.drivers import (
     run,
     sqlstate_of,
 )
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.event import Event
@@ -200,7 +201,9 @@ class JobWriter:
 
 def missing(table: str, name: str = "job") -> InboxUnusable:
     """Build the error for a missing table of jobs or of workers."""
-    return InboxUnusable(f"there is no table {table}_{name}", remedy="run outboxctl inbox init --durable")
+    return InboxUnusable(
+        f"there is no table {table}_{name}", remedy=f"run {outboxctl('inbox init --durable')}"
+    )
 
 
 def columns(

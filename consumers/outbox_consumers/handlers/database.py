@@ -21,6 +21,7 @@ from outbox_connectors.shared.clients.postgres_connection import (
     unreachable,
 )
 from outbox_connectors.shared.text.masking import Secret, without_passwords
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import sql
 from outbox_consumers.errors import (
     CommitNotConfirmed,
@@ -298,8 +299,8 @@ def explaining_vanished_tables() -> Iterator[None]:
         problem = error.problem if isinstance(error, InboxUnusable) else error.diag.message_primary
         raise InboxUnusable(
             f"the inbox has vanished or changed while it was in use: {problem}",
-            remedy="if a backup is being restored, start again when the restore is complete. "
-            "If the tables are still missing then, run outboxctl inbox init",
+            remedy="if a backup is being restored, start again when the restore is complete. If the tables "
+            f"are still missing then, run {outboxctl('inbox init')}",
         ) from error
 
 
@@ -406,14 +407,14 @@ def _check_inbox(server: dict[str, Any], table: str) -> None:
         raise InboxUnusable(
             f"table {table} has the primary key ({key}), but an inbox needs (event_id, consumer)",
             remedy="if a backup is being restored, start again when the restore is complete. Otherwise, use "
-            "a different table, or recreate this one with outboxctl inbox init",
+            f"a different table, or recreate this one with {outboxctl('inbox init')}",
         )
 
     if server["refused"]:
         raise InboxDenied(
             f"missing rights on {_unquoted(server['refused'])}: SELECT, INSERT, UPDATE and DELETE are needed"
             " (the journal table needs only SELECT and INSERT)",
-            remedy="run outboxctl inbox init --grant <this role>",
+            remedy=f"run {outboxctl('inbox init --grant <this role>')}",
         )
 
 

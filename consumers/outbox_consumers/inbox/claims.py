@@ -33,6 +33,7 @@ from outbox_connectors.shared.clients.drivers import (
 )
 from outbox_connectors.shared.clients.drivers.protocol import Values
 from outbox_connectors.shared.clients.drivers.psycopg3 import PackedIdsDumper
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, Stopped, UsageError
 from outbox_consumers.event import Event
@@ -203,7 +204,7 @@ def hold_claims(
 
 def inbox_missing(table: str, where: str = "") -> InboxUnusable:
     """Return the error for a missing inbox table."""
-    return InboxUnusable(f"there is no table {table}", where=where, remedy="run outboxctl inbox init")
+    return InboxUnusable(f"there is no table {table}", where=where, remedy=f"run {outboxctl('inbox init')}")
 
 
 def inbox_incomplete(table: str, error: psycopg.Error, where: str = "") -> InboxUnusable:
@@ -211,7 +212,7 @@ def inbox_incomplete(table: str, error: psycopg.Error, where: str = "") -> Inbox
     return InboxUnusable(
         f"the tables of {table} are incomplete: {error.diag.message_primary}",
         where=where,
-        remedy="run outboxctl inbox init as their owner",
+        remedy=f"run {outboxctl('inbox init')} as their owner",
     )
 
 

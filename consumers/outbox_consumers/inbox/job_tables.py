@@ -10,6 +10,7 @@ import psycopg
 from psycopg.sql import Identifier, Literal
 
 from outbox_connectors.shared.clients.drivers import Steps
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxDenied, InboxUnusable
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, cursor_of
@@ -73,19 +74,20 @@ def require_function(conn: psycopg.Connection[Any], table: str) -> None:
     found = cursor_of(conn).execute(sql.get("durable_check_finish_job"), wanted).fetchone()
     if found is None:
         raise InboxUnusable(
-            f"there is no function {name}", remedy="run outboxctl inbox init --durable as the inbox's owner"
+            f"there is no function {name}",
+            remedy=f"run {outboxctl('inbox init --durable')} as the inbox's owner",
         )
 
     may_call, is_trusted = found
     if not is_trusted:
         raise InboxUnusable(
             f"the function {name} belongs to a role that does not own {table}_job",
-            remedy="drop the function, and run outboxctl inbox init --durable as the inbox's owner",
+            remedy=f"drop the function, and run {outboxctl('inbox init --durable')} as the inbox's owner",
         )
     if not may_call:
         raise InboxDenied(
             f"missing rights on the function {name}: EXECUTE is needed",
-            remedy="run outboxctl inbox init --durable --grant <this role>",
+            remedy=f"run {outboxctl('inbox init --durable --grant <this role>')}",
         )
 
 
@@ -94,5 +96,5 @@ def require_trigger_steps(table: str) -> Steps[None]:
     if not (yield sql.get("durable_find_trigger"), {"job": sql.table(f"{table}_job").as_string(None)}):
         raise InboxUnusable(
             f"{table}_job lacks its trigger place_job, or the trigger is disabled",
-            remedy="run outboxctl inbox init --durable as the inbox's owner",
+            remedy=f"run {outboxctl('inbox init --durable')} as the inbox's owner",
         )

@@ -16,6 +16,7 @@ import psycopg
 from psycopg import errors
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.inbox.claims import claim, cursor_of
@@ -90,8 +91,9 @@ def check_consumer(conn: psycopg.Connection[Any], table: str, consumer: str) -> 
     except errors.InsufficientPrivilege:
         raise InboxUnusable(
             f"this database role may not record events in {table} for the consumer {consumer!r}",
-            remedy="connect with that consumer's role, or run outboxctl inbox init --grant <this role> "
-            "with one --consumer for each consumer that uses this role",
+            remedy="connect with that consumer's role, or run "
+            f"{outboxctl('inbox init --grant <this role>')} with one --consumer for each consumer that uses "
+            "this role",
         ) from None
     finally:
         cursor.execute("ROLLBACK")

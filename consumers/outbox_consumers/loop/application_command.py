@@ -6,7 +6,14 @@ import os
 import sys
 from datetime import datetime
 
-from outbox_connectors.shared.text.shell import ShellVariable, as_invoked, command
+from outbox_connectors.shared.text.shell import (
+    Command,
+    Outboxctl,
+    ShellVariable,
+    command,
+    invocation,
+    outboxctl,
+)
 
 
 def reference_to(application: object) -> str | None:
@@ -24,18 +31,15 @@ def application_argument(reference: str | None) -> str | ShellVariable:
     return reference or ShellVariable("APP", "the application as module:name")
 
 
-def rewind_command(moment: datetime, reference: str | None) -> str:
+def rewind_command(moment: datetime, reference: str | None) -> Command:
     """Return the command that rewinds a consumer to a time in UTC. `reference` is MODULE:APP or None."""
-    step = command(
-        "outboxctl rewind {} --to {}", application_argument(reference), f"{moment:%Y-%m-%dT%H:%M:%SZ}"
-    )
+    step = outboxctl("rewind {} --to {}", application_argument(reference), f"{moment:%Y-%m-%dT%H:%M:%SZ}")
     return with_django_settings(step)
 
 
-def with_django_settings(step: str) -> str:
+def with_django_settings(step: Outboxctl) -> Command:
     """Add this process's DJANGO_SETTINGS_MODULE to a command, so that it also works in another shell."""
-    step = as_invoked(step)
     settings_module = os.environ.get("DJANGO_SETTINGS_MODULE")
-    if settings_module and step.startswith("outboxctl"):
-        return " ".join([command("env {}", f"DJANGO_SETTINGS_MODULE={settings_module}"), step])
+    if settings_module and invocation() is None:  # manage.py knows its settings
+        return Command((*command("env {}", f"DJANGO_SETTINGS_MODULE={settings_module}").words, str(step)))
     return step

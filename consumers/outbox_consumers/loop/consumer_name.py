@@ -16,7 +16,10 @@ from typing import Any, Final, TypeAlias
 import psycopg
 
 from outbox_connectors.shared.text.quantities import some_of
-from outbox_connectors.shared.text.shell import ShellVariable, command
+from outbox_connectors.shared.text.shell import (
+    ShellVariable,
+    outboxctl,
+)
 from outbox_consumers import sql
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox.claims import cursor_of
@@ -136,7 +139,7 @@ class ConsumerName:
                 raise RenamedConsumer(
                     f"{self.name} has taken over {some_of(sorted(missing))}, "
                     "but this code has no handler for these events and would skip them",
-                    remedy="deploy the code with which `outboxctl inbox rename` was run",
+                    remedy=f"deploy the code with which `{outboxctl('inbox rename')}` was run",
                 )
 
     def _refusal(self, obstacles: EventsByName, groups: Sequence[StoredGroup]) -> RenamedConsumer:
@@ -201,8 +204,8 @@ class ConsumerName:
     def _rename_command(self, others: Sequence[str], *, split: bool) -> str:
         former = others[0] if len(others) == 1 else ShellVariable("FORMER_NAME", "what it was called")
         application = application_argument(self.reference())
-        rename = command("outboxctl inbox rename {} --from {}", application, former)
-        return with_django_settings(f"{rename} --split" if split else rename)
+        rename = outboxctl("inbox rename {} --from {} {}", application, former, ["--split"] if split else [])
+        return str(with_django_settings(rename))
 
 
 def _likely_former_names(obstacles: EventsByName) -> list[str]:

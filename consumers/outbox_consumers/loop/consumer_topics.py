@@ -16,6 +16,7 @@ from outbox_connectors.errors import Refused
 from outbox_connectors.shared.clients.committed_offsets import CommittedOffset, copy_of_position
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.text.formatting import describe_reading
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.errors import MissingTopic
 from outbox_consumers.loop.group_member import partition_of
 from outbox_consumers.loop.kafka_settings import connection_settings
@@ -202,7 +203,7 @@ def open_consumer_topics(
     existing = listing.read_names(wanted)
     missing = [name for name in wanted if not name.startswith("^") and name not in existing]
     if missing:
-        remedy = "create it (outboxctl apply), or correct topics=[...]"
+        remedy = f"create it ({outboxctl('apply')}), or correct topics=[...]"
         raise MissingTopic(f"no such topic: {', '.join(missing)}", where=str(listing.where), remedy=remedy)
     names = [name for name in existing if includes_topic(wanted, name)]
 

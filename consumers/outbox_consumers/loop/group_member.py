@@ -26,6 +26,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Topic
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.clients.kafka_refusals import Bootstrap, missing_acl
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.errors import Failed, FencedConsumer, MissingTopic, Unreachable
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.handlers.retry import is_transient
@@ -189,7 +190,7 @@ class GroupMember:
             raise MissingTopic(
                 f"no such topic: {', '.join(missing)}",
                 where=str(self._where),
-                remedy="create it (outboxctl apply), or correct topics=[...]",
+                remedy=f"create it ({outboxctl('apply')}), or correct topics=[...]",
             )
 
         interval_ms = int(self._settings["topic.metadata.refresh.interval.ms"])

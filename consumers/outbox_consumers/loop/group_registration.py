@@ -18,6 +18,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_connectors.shared.clients.committed_offsets import CommittedOffset
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import sql
 from outbox_consumers.errors import GroupInUse
 from outbox_consumers.handlers.database import BookkeepingConnection
@@ -90,9 +91,10 @@ class GroupRegistration:
             self._end_halt(client, listing.describe(topics, REQUEST_SECONDS), lost_since)
         if has_our_offsets:
             log.warning(
-                "group %s has been used with another inbox; continuing at its offsets. "
-                "To apply the earlier events to this database too, use outboxctl rewind",
+                "group %s has been used with another inbox; continuing at its offsets. To apply the earlier "
+                "events to this database too, use %s",
                 group,
+                outboxctl("rewind"),
             )
         elif not latest:
             if notice := describe_old_events(self.key.consumer, held):

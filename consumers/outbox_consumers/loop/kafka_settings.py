@@ -101,11 +101,11 @@ def checked(
             remedy='pass kafka={"bootstrap.servers": "host:9092", ...}',
         )
     _refuse_unsafe(given, name)
-    if (refusal := kafka_refusals.find_problem(given)) is not None:
+    if (refusal := kafka_refusals.find_problem(given, "=")) is not None:
         raise UsageError(
-            f"Kafka property {refusal.key} {refusal.problem}",
+            f"Kafka property {refusal.where} {refusal.problem}",
             where=f"Consumer({name!r})",
-            remedy=refusal.remedy.replace(": ", "="),
+            remedy=refusal.remedy,
         )
 
     base = defaults(batch_size) | {"group.id": name}

@@ -27,6 +27,7 @@ import psycopg
 from psycopg import errors
 
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import sql
 from outbox_consumers.errors import Failed, UsageError
 from outbox_consumers.failures.dead_letter import describe
@@ -281,5 +282,5 @@ def days_to_create(todo: RetentionPlan, partitions: Sequence[Partition], today: 
 
 def _reason(error: Exception) -> str:
     if isinstance(error, errors.InsufficientPrivilege):
-        return f"{error.diag.message_primary}; run outboxctl inbox init again, with this role's --grant"
+        return f"{error.diag.message_primary}; run {outboxctl('inbox init')} again, with this role's --grant"
     return str(error) if isinstance(error, OutboxError) else describe(error)

@@ -24,6 +24,7 @@ from outbox_connectors.shared.clients.committed_offsets import CommittedOffset, 
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_connectors.shared.text.formatting import count
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.errors import Stopped
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.database import BookkeepingConnection
@@ -235,8 +236,8 @@ class GroupProgress:
         first, end = min(one.start for one in lost.values()), max(one.stop for one in lost.values())
         self._counters.expired += end - first
         log.error(
-            "Kafka has deleted offsets %d to %d of %s/%d, so the owed events of %s among them are lost. "
-            "If the outbox still has these events, publish them again with outboxctl replay",
+            "Kafka has deleted offsets %d to %d of %s/%d, so the owed events of %s among them are lost. If "
+f"the outbox still has these events, publish them again with {outboxctl('replay')}",
             first, end - 1, *partition, _describe_types(lost),
         )  # fmt: skip
 
@@ -325,8 +326,8 @@ class GroupProgress:
         if self._rules.expired == "stop":
             raise Stopped(
                 problem,
-                remedy='set the policy expired="continue" to skip these records, '
-                "then publish their events again with outboxctl replay",
+                remedy='set the policy expired="continue" to skip these records, then publish their events '
+                f"again with {outboxctl('replay')}",
             )
         self._counters.expired += len(lost)
         log.error("%s; continuing without these records", problem)

@@ -10,6 +10,7 @@ from typing import Final
 from confluent_kafka import Message
 
 from outbox_connectors.shared.text.escaping import excerpt
+from outbox_connectors.shared.text.shell import outboxctl
 
 log = logging.getLogger("outbox_consumers")
 
@@ -49,7 +50,7 @@ class SkippedTypes:
 def _warn(name: str, record: Message, *, defers: bool) -> None:
     verb = "deferring" if defers else "skipping"
     afterwards = (
-        "which will then receive them" if defers else "and redeliver the events with outboxctl rewind"
+        "which will then receive them" if defers else f"and redeliver the events with {outboxctl('rewind')}"
     )
     log.warning(
         "no handler for %s: %s such events, starting at record %s/%s/%s. If that is intended, add the "

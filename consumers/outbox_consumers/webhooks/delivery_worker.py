@@ -27,6 +27,7 @@ from outbox_connectors.shared.service.metrics import (
     readings_by,
 )
 from outbox_connectors.shared.text.escaping import excerpt
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.durable.job_application import MonitoredWorker
 from outbox_consumers.durable.jobs import LeasedJob, WorkCounters, leased_job
 from outbox_consumers.durable.lease import LeaseRenewal
@@ -338,7 +339,7 @@ def _log_failure(attempt: DeliveryAttempt) -> None:
 def _log_state(health: EndpointHealth) -> None:
     name = health.name
     log.error(
-        "endpoint %s is %s and gets no requests until you run outboxctl webhooks resume %s",
+        f"endpoint %s is %s and gets no requests until you run {outboxctl('webhooks resume')} %s",
         name,
         health.state,
         name,

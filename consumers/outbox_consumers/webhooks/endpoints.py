@@ -13,7 +13,7 @@ from uuid import UUID
 
 import psycopg
 
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.errors import UsageError
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.webhooks import webhook_tables
@@ -99,13 +99,13 @@ class Endpoints:
         if not added and replace:
             raise UsageError(
                 f"endpoint {name} has the secret {self.get(name).secret}, which --replace does not change",
-                remedy="pass the current secret, then change it with outboxctl webhooks rotate",
+                remedy=f"pass the current secret, then change it with {outboxctl('webhooks rotate')}",
             )
         if not added:
             raise UsageError(
                 f"endpoint {name} exists with different settings",
-                remedy="use --replace to change its URL and events, "
-                "or outboxctl webhooks rotate to change its secret",
+                remedy=f"use --replace to change its URL and events, or {outboxctl('webhooks rotate')} to "
+                "change its secret",
             )
 
     def _atomic(self) -> AbstractContextManager[object]:
@@ -120,7 +120,7 @@ class Endpoints:
         """Return the endpoint with this name, or raise UsageError if it does not exist."""
         endpoint = self.find([name]).get(name)
         if endpoint is None:
-            raise UsageError(f"there is no endpoint {name}", remedy="see outboxctl webhooks list")
+            raise UsageError(f"there is no endpoint {name}", remedy=f"see {outboxctl('webhooks list')}")
         return endpoint
 
     def status(self) -> list[dict[str, Any]]:
@@ -214,7 +214,7 @@ class Endpoints:
         if unknown := set(ids) - {row["event_id"] for row in rows}:
             raise UsageError(
                 f"event {min(unknown)} is still waiting, is no longer kept, or was never queued for {name}",
-                remedy="see " + shell.command("outboxctl webhooks deliveries {}", name),
+                remedy=f"see {outboxctl('webhooks deliveries {}', name)}",
             )
         return self._execute("webhook_retry_ended", positions=[row["position"] for row in rows]).rowcount
 

@@ -19,13 +19,14 @@ from psycopg.sql import SQL, Composable, Identifier, Literal
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.clients.table_schemas import with_schema
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxDenied, InboxUnusable, UsageError
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.inbox.schema import Step, index_name
 
 CONSUMER: Final = sql.WEBHOOKS_CONSUMER
-_INIT: Final = "run outboxctl inbox init --webhooks"
+_INIT: Final = sentence("run {}", outboxctl("inbox init --webhooks"))
 
 
 def placeholders(table: str) -> dict[str, Composable]:
@@ -76,8 +77,9 @@ def copy_refusal(endpoints: Sequence[str]) -> Refused:
     return Refused(
         f"no webhooks are sent to {some_of(endpoints)}, because this database is a copy of the one in which "
         "these endpoints were added",
-        remedy="if it replaces that database, after a move, restore or major upgrade, run outboxctl inbox "
-        "init --moved. If it is a copy for staging, remove these endpoints with outboxctl webhooks remove",
+        remedy="if it replaces that database, after a move, restore or major upgrade, run "
+        f"{outboxctl('inbox init --moved')}. If it is a copy for staging, remove these endpoints with "
+        f"{outboxctl('webhooks remove')}",
     )
 
 
@@ -97,8 +99,10 @@ def execute(
     try:
         return cursor.execute(compose(statement, with_schema(table)), values, prepare=False)
     except errors.UndefinedTable:
-        raise InboxUnusable(f"{table} has no tables for webhooks", remedy=_INIT) from None
+        raise InboxUnusable(f"{table} has no tables for webhooks", remedy=str(_INIT)) from None
     except errors.UndefinedColumn:
-        raise InboxUnusable(f"the tables for webhooks of {table} are out of date", remedy=_INIT) from None
+        raise InboxUnusable(
+            f"the tables for webhooks of {table} are out of date", remedy=str(_INIT)
+        ) from None
     except errors.InsufficientPrivilege as error:
         raise InboxDenied(str(error).splitlines()[0], remedy=f"{_INIT} --grant <this role>") from None

@@ -24,6 +24,7 @@ from outbox_connectors.errors import ExitCode, Failed, OutboxError, Unreachable,
 from outbox_connectors.shared.service.signals import Interruption, require_posix
 from outbox_connectors.shared.text.escaping import escaped
 from outbox_connectors.shared.text.masking import Secret, without_passwords
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.cli import output
 from outbox_pipeline.cli.output import CommandResult
 
@@ -281,7 +282,7 @@ def _refuse_unsupported(definition: Definition, what: str) -> None:
     from outbox_pipeline.destinations.protocol import NEED_KAFKA
 
     if what in NEED_KAFKA and (remedy := destination_of(definition).unsupported.get(what)):
-        raise definition.needs_kafka(what, remedy)
+        raise definition.needs_kafka(what, str(remedy))
 
 
 _DEBUG = "--debug shows the traceback"
@@ -442,7 +443,9 @@ def cli(
         from outbox_pipeline.servers.postgres.shell_commands import WITHOUT_FILE
 
         if command not in WITHOUT_FILE:
-            raise UsageError(f"{command} needs a definition file", remedy="create it with outboxctl adopt")
+            raise UsageError(
+                f"{command} needs a definition file", remedy=f"create it with {outboxctl('adopt')}"
+            )
 
     if ctx.invoked_subcommand:
         return None
@@ -489,8 +492,8 @@ def _with_global_options_first(arguments: list[str]) -> list[str]:
 
 
 def _as_usage_error(error: click.ClickException) -> UsageError:
-    path = error.ctx.command_path if isinstance(error, click.UsageError) and error.ctx else "outboxctl"
-    return UsageError(error.format_message().rstrip("."), remedy=f"see {path} --help")
+    path = error.ctx.command_path.split()[1:] if isinstance(error, click.UsageError) and error.ctx else []
+    return UsageError(error.format_message().rstrip("."), remedy=f"see {outboxctl('{} --help', path)}")
 
 
 def main(argv: list[str] | None = None) -> None:

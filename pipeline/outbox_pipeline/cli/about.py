@@ -11,8 +11,8 @@ from functools import partial
 import click
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
 
-from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.masking import HIDDEN, Secret, is_secret, without_secret
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.cli import Invocation, cli, output, pass_invocation
 from outbox_pipeline.cli.output import CommandResult
 
@@ -31,7 +31,7 @@ def completion(shell: str) -> CommandResult:
       outboxctl completion fish >> ~/.config/fish/config.fish
     """
     script = _SHELLS[shell](cli, {}, "outboxctl", "_OUTBOXCTL_COMPLETE").source()
-    return CommandResult({"shell": shell, "script": script}, script.split("\n"), verbatim=True)
+    return CommandResult({"shell": shell, "script": script}, script.split("\n"))
 
 
 _PACKAGES = ("outbox-pipeline", "psycopg", "psycopg-binary", "psycopg-c", "confluent-kafka", "click")
@@ -68,7 +68,7 @@ def support_bundle(invocation: Invocation, offline: bool) -> CommandResult:
     }
     if not offline:
         for name, command in _REPORTS.items():
-            output.print_progress("running " + shell.command("outboxctl {}", command))
+            output.print_progress(f"running {outboxctl('{}', command)}")
             bundle[name] = _result_or_error(
                 partial(_run_for_document, "--file", str(invocation.file), *command)
             )

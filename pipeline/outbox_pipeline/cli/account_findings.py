@@ -11,7 +11,7 @@ from typing import Final
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_connectors.shared.text.quantities import some_of
-from outbox_connectors.shared.text.shell import as_invoked, command
+from outbox_connectors.shared.text.shell import Command, Sentence, outboxctl, sentence
 from outbox_consumers.application.account import Account, EntryCount, EventState, StateReason
 from outbox_consumers.application.topics import type_text
 from outbox_consumers.loop.application_command import rewind_command, with_django_settings
@@ -26,10 +26,13 @@ _MAY_BE_BEHIND: Final = (
 )
 _REWIND: Final = "stop all consumer processes, rewind the consumer, and restart the processes"
 # Advice for the problems that cannot be fixed with a single command.
-_ADVICE: Final = {
+_ADVICE: Final[dict[StateReason, str | Sentence]] = {
     StateReason.JOB: (
-        "start the workers if none are running, or increase --settle to wait longer for them. "
-        "outboxctl trace shows whether a job has failed"
+        sentence(
+            "start the workers if none are running, or increase --settle to wait longer for them. {} shows "
+            "whether a job has failed",
+            outboxctl("trace"),
+        )
     ),
     StateReason.NOT_READ_YET: (
         "start the consumer, or increase --settle to wait longer. If the consumer is running but not "
@@ -40,11 +43,16 @@ _ADVICE: Final = {
         "earlier events had the same ids, so the inbox treats these events as duplicates. See "
         "docs/reference/event-identity.md"
     ),
-    StateReason.RECORD_EXPIRED: "publish the events again with outboxctl replay --id ID --reason TEXT",
+    StateReason.RECORD_EXPIRED: sentence(
+        "publish the events again with {}", outboxctl("replay --id ID --reason TEXT")
+    ),
     StateReason.TOO_OLD: (
-        "the ids of these events may have expired from the inbox, or Kafka may have deleted the events "
-        "before the consumer first started. Exclude the events with --since, "
-        "or delete their rows with outboxctl prune"
+        sentence(
+            "the ids of these events may have expired from the inbox, or Kafka may have deleted the events "
+            "before the consumer first started. Exclude the events with --since, or delete their rows with "
+            "{}",
+            outboxctl("prune"),
+        )
     ),
 }
 
@@ -122,7 +130,7 @@ class Repairs:
 
     def _step_for(self, reason: StateReason, account: Account) -> NextStep:
         if self.refusal and reason not in (StateReason.DEAD_LETTER, StateReason.PARKED):
-            return NextStep(as_invoked(f"first fix the consumer's startup error: {self.refusal}"))
+            return NextStep(f"first fix the consumer's startup error: {self.refusal}")
         if reason is StateReason.NOT_READ_YET and not self.groups:
             return NextStep(self._unless_renamed("start the consumer"))
         if reason is StateReason.TOPIC_NOT_READ:
@@ -133,9 +141,13 @@ class Repairs:
             return self._retry(reason, account.consumers[reason])
         if reason is StateReason.NOT_IN_THE_INBOX and not (self.groups or self.reference):
             return NextStep(
-                f"{_MAY_BE_BEHIND}. If it has caught up and should handle these events, publish them again, "
-                "for example with outboxctl replay --id ID --reason TEXT. A task sent by a handler "
-                "cannot be resent this way. For tasks, see docs/how-to/celery.md"
+                sentence(
+                    "{}. If it has caught up and should handle these events, publish them again, for "
+                    "example with {}. A task sent by a handler cannot be resent this way. For tasks, see "
+                    "docs/how-to/celery.md",
+                    _MAY_BE_BEHIND,
+                    outboxctl("replay --id ID --reason TEXT"),
+                )
             )
 
         since = rewind_time(account.earliest[reason], self.now)
@@ -150,9 +162,7 @@ class Repairs:
         advice = f"{_REWIND}. The inbox skips the events that were already applied"
         if reason is StateReason.NOT_IN_THE_INBOX:
             advice = f"{_MAY_BE_BEHIND}. If it has caught up, {advice}"
-        if not self.groups:
-            advice = self._unless_renamed(advice)
-        return NextStep(advice, rewind)
+        return NextStep(advice if self.groups else self._unless_renamed(advice), rewind)
 
     def _after_topic_advice(self, step: NextStep, reason: StateReason, account: Account) -> NextStep:
         """Add advice to check the consumer's topics, which are unknown if no application was given."""
@@ -163,39 +173,39 @@ class Repairs:
         audit_again = "rerun the audit with --inbox MODULE:APP, or list the consumer's topics with --topic"
         is_unclaimed = reason.state is EventState.MISSING or reason is StateReason.TOO_OLD
         if is_unclaimed and (absent := topics - account.claimed_topics):
-            advice = (
+            first = (
                 f"the inbox contains no events from {some_of(sorted(absent), TYPES_SHOWN)}. If the consumer "
-                f"is not meant to read those events, {audit_again}. Otherwise, {step.advice}"
+                f"is not meant to read those events, {audit_again}"
             )
-            return replace(step, advice=advice)
+            return replace(step, advice=sentence("{}. Otherwise, {}", first, step.advice))
         if reason is StateReason.NOT_READ_YET:
             dropped = f"If the consumer no longer reads {some_of(sorted(topics), TYPES_SHOWN)}, {audit_again}"
-            return replace(step, advice=f"{step.advice}. {dropped}")
+            return replace(step, advice=sentence("{}. {}", step.advice, dropped))
         return step
 
     def _retry(self, reason: StateReason, consumers: Collection[str]) -> NextStep:
         selection = [*self.options.arguments, *(["--parked"] if reason is StateReason.PARKED else [])]
-        listing = command("outboxctl dead-letters list {}", selection)
-        advice = f"run `{listing}` to see the cause. Fix it and retry the events, or discard them"
+        listing = outboxctl("dead-letters list {}", selection)
+        advice = sentence("run `{}` to see the cause. Fix it and retry the events, or discard them", listing)
         if reason is StateReason.PARKED:
             advice += ". Events that wait for a release which can read them need only its deployment"
         if self.options.lacks_password:
             advice += ". The commands take the password from PGPASSWORD or ~/.pgpass"
 
         if self.options.has_application:
-            return NextStep(
-                advice, (with_django_settings(command("outboxctl dead-letters retry {}", selection)),)
-            )
+            return NextStep(advice, (with_django_settings(outboxctl("dead-letters retry {}", selection)),))
         commands = [
-            command("outboxctl dead-letters retry {} --consumer {}", selection, one) for one in consumers
+            outboxctl("dead-letters retry {} --consumer {}", selection, one) for one in sorted(consumers)
         ]
-        return NextStep(advice, tuple(map(as_invoked, sorted(commands))))
+        return NextStep(advice, tuple(commands))
 
-    def _unless_renamed(self, advice: str) -> str:
-        rename = command("outboxctl inbox rename {} --from FORMER_NAME", self.reference or "MODULE:APP")
-        return (
-            f"the consumer has never run under this name. If it was renamed, run `{rename}` first, so that "
-            f"the events are not applied twice. Otherwise, {advice}"
+    def _unless_renamed(self, advice: str) -> Sentence:
+        rename = outboxctl("inbox rename {} --from FORMER_NAME", self.reference or "MODULE:APP")
+        return sentence(
+            "the consumer has never run under this name. If it was renamed, run `{}` first, so that "
+            "the events are not applied twice. Otherwise, {}",
+            rename,
+            advice,
         )
 
 
@@ -221,7 +231,7 @@ def rewind_reminder(
     )
 
 
-def _rewind(since: datetime, groups: Iterable[StoredGroup], now: datetime, reference: str | None) -> str:
+def _rewind(since: datetime, groups: Iterable[StoredGroup], now: datetime, reference: str | None) -> Command:
     """Return a command that rewinds to `since`, or to an earlier skipped event."""
     times = [since]
     for group in groups:

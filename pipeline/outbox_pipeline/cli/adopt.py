@@ -13,6 +13,7 @@ from outbox_connectors.definition import ManagedBy
 from outbox_connectors.definition_file import starting_file
 from outbox_connectors.errors import UsageError
 from outbox_connectors.findings import Severity
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.connect import connector_files
@@ -147,7 +148,7 @@ def adopt(
     if dry_run:
         ending: Lines = described.text.rstrip().split("\n")
     else:
-        then = "outboxctl relay --init" if polled else "outboxctl plan and outboxctl apply"
+        then = outboxctl("relay --init") if polled else f"{outboxctl('plan')} and {outboxctl('apply')}"
         ending = [f"written: {invocation.file}", output.hint(f"next: review the file, then run {then}")]
     return CommandResult(document, [*_lines(result), *ending], advice=result.unsafe)
 

@@ -28,7 +28,7 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> CommandResult:
     invocation.require("--postgres-exporter", postgres_exporter)
     file = alerting.POSTGRES_EXPORTER if postgres_exporter else alerting.OWN
     text = alerting.rules(invocation.load_definition(), file)
-    return CommandResult({"file": file, "rules": text}, text.rstrip("\n").split("\n"), verbatim=True)
+    return CommandResult({"file": file, "rules": text}, text.rstrip("\n").split("\n"))
 
 
 @click.command()
@@ -71,10 +71,10 @@ def runbook_(name: str | None) -> CommandResult:
     if name.startswith("docs") or ".md" in name:
         encoding = sys.stdout.encoding or "utf-8"  # the locale may lack characters such as arrows
         text = documentation.read(name).encode(encoding, "replace").decode(encoding)
-        return CommandResult({"name": name, "markdown": text}, text.splitlines(), verbatim=True)
+        return CommandResult({"name": name, "markdown": text}, text.splitlines())
 
     text = runbook.read(name)
     lines = re.sub(r"^(```|<!--).*\n", "", text, flags=re.M).rstrip().split("\n")
     if pages := dict.fromkeys(re.findall(r"`(docs/\S+)`", text)):
-        lines += ["", "## Read more", "", *map(runbook.command, pages)]
+        lines += ["", "## Read more", "", *(str(runbook.command(page)) for page in pages)]
     return CommandResult({"name": name, "summary": runbook.summary(name), "markdown": text}, lines)

@@ -14,6 +14,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import UsageError
 from outbox_connectors.findings import Finding
 from outbox_connectors.shared.text import formatting
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_consumers import sql
 from outbox_consumers.application.account import Account, EventState, StateReason, sees_all_entries
 from outbox_consumers.application.topics import type_text
@@ -33,8 +34,8 @@ from outbox_pipeline.servers.postgres import outbox_shape, trust
 
 SHOWN = 20
 SHOWN_OF_STATE = 5
-_NEEDS_REPAIR = "the pipeline needs to be repaired. Run outboxctl recover"
-_TOO_EARLY = "it was recorded after the audit started. Run outboxctl audit again"
+_NEEDS_REPAIR = sentence("the pipeline needs to be repaired. Run {}", outboxctl("recover"))
+_TOO_EARLY = sentence("it was recorded after the audit started. Run {} again", outboxctl("audit"))
 
 
 @click.command("audit")
@@ -255,21 +256,22 @@ def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
     if report.in_flight:
         yield output.warning_line(
             f"{report.in_flight:,} of the missing events may still arrive, because the publisher has not "
-            "confirmed them. See outboxctl status"
+            f"confirmed them. See {outboxctl('status')}"
         )
     if report.waiting:
         waiting = formatting.count(report.waiting, "event is", "events are")
         yield output.warning_line(f"{waiting} still waiting in the outbox. {report.why_waiting}")
     if report.unknown:
         yield output.warning_line(
-            f"could not verify the delivery of {formatting.count(report.unknown, 'event')}. The outbox keeps "
-            "the rows of such events. To publish the events, run outboxctl recover --include-unknown. To "
-            "accept that they may be lost, run outboxctl write-off --only-unknown"
+            f"could not verify the delivery of {formatting.count(report.unknown, 'event')}. The outbox "
+            "keeps the rows of such events. To publish the events, run "
+            f"{outboxctl('recover --include-unknown')}. To accept that they may be lost, run "
+            f"{outboxctl('write-off --only-unknown')}"
         )
     if report.dead_letters:
         yield output.warning_line(
-            f"the counts above exclude {formatting.count(report.dead_letters, 'dead letter')} that could not "
-            "be published. See outboxctl dead-letters outbox list"
+            f"the counts above exclude {formatting.count(report.dead_letters, 'dead letter')} that could "
+            f"not be published. See {outboxctl('dead-letters outbox list')}"
         )
     for gap in report.gaps:
         why = _NEEDS_REPAIR if gap.needs_repair else report.why_open or _TOO_EARLY

@@ -8,6 +8,7 @@ import click
 
 from outbox_connectors.errors import Unreachable
 from outbox_connectors.findings import Finding
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.cli import output
 from outbox_pipeline.cli.connect_target import (
     ConnectTarget,
@@ -52,7 +53,9 @@ def show(connect: ConnectTarget, name: str | None) -> CommandResult:
     with connect.open_target(name) as target:
         positions = target.read_positions(target.config())
         if not positions.offset_known:
-            raise NotOffered(OFFSET_NOT_OFFERED, where=target.client.where, remedy="see outboxctl status")
+            raise NotOffered(
+                OFFSET_NOT_OFFERED, where=target.client.where, remedy=f"see {outboxctl('status')}"
+            )
     verdicts = reading.verdicts(positions)
     lines = _lines(target.name, positions, verdicts)
     return CommandResult(_document(target.name, positions, verdicts), lines, findings=verdicts)

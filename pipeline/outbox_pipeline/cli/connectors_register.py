@@ -14,10 +14,9 @@ from typing import Any
 import click
 import psycopg
 
-from outbox_connectors import checks
 from outbox_connectors.checks.finding_kinds import mentioned
 from outbox_connectors.errors import ExitCode, OutboxError, UsageError
-from outbox_connectors.findings import Finding, FindingKind, Severity
+from outbox_connectors.findings import Finding, FindingKind, Severity, worst
 from outbox_pipeline.cli import output
 from outbox_pipeline.cli import status as status_command
 from outbox_pipeline.cli.connect_target import (
@@ -52,7 +51,6 @@ from outbox_pipeline.registration.diagnosis import (
     find_uncreated_topics,
     is_advice,
 )
-from outbox_pipeline.watch.verdict import rank
 
 files_option = click.option(
     "--file",
@@ -124,7 +122,7 @@ def _validate(
     if plan.errors:
         line, outcome = "rejected by Kafka Connect", ExitCode.FAILED
     else:
-        line, outcome = f"{checks.worst(list(plan.findings))}; {connect_note}", ExitCode.OK
+        line, outcome = f"{worst(plan.findings)}; {connect_note}", ExitCode.OK
     return CommandResult(_problems_document(plan), [f"{plan.name}: {line}"], outcome, findings=plan.findings)
 
 
@@ -312,7 +310,7 @@ def _outcome(deployment: ConnectorDeployment, dry_run: bool, wait_seconds: float
 
     advice = [finding for finding in deployment.plan.findings if is_advice(finding)]
     problems = [finding for finding in deployment.plan.findings if not is_advice(finding)]
-    if checks.worst(problems) is Severity.CRITICAL:
+    if worst(problems) is Severity.CRITICAL:
         line += "; there is a critical problem"
     elif problems:
         line += "; part of its configuration needs attention"
@@ -404,7 +402,7 @@ def _problem_lines(
 
 def _importance(finding: Finding) -> tuple[int, bool, bool]:
     is_general = finding.kind in (FindingKind.EXPOSES, FindingKind.SLOW, FindingKind.DIFFERS)
-    return -rank(finding.severity), is_advice(finding), is_general
+    return -finding.severity.rank, is_advice(finding), is_general
 
 
 def _finding_lines(finding: Finding) -> Lines:

@@ -6,16 +6,18 @@ import click
 
 from outbox_connectors.definition import MAX_SHARDS
 from outbox_connectors.errors import Unreachable, UsageError
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import dry_run_option, moment
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.operations import identity, reshard, switch, take_over
 from outbox_pipeline.servers.state.publisher import read_evidence
 
-_START_RELAY = "the relay is the publisher now: start outboxctl relay"
-_START_WATCH = (
-    "the connector is the publisher now: stop the relay's service, and run outboxctl watch as a service. "
-    "The watch sends heartbeats and compares the outbox with Kafka"
+_START_RELAY = sentence("the relay is the publisher now: start {}", outboxctl("relay"))
+_START_WATCH = sentence(
+    "the connector is the publisher now: stop the relay's service, and run {} as a service. The watch sends "
+    "heartbeats and compares the outbox with Kafka",
+    outboxctl("watch"),
 )
 _STEPS = {
     "relay": "move published rows to the history table, stop the connector, drop its slot",
@@ -91,7 +93,7 @@ def switch_(
             rows = switch.move_to_relay(pipeline, delivered_until=delivered_until)
         else:
             rows = switch.move_to_cdc(pipeline)
-    line = _START_RELAY if publisher == "relay" else _START_WATCH
+    line = str(_START_RELAY if publisher == "relay" else _START_WATCH)
     return CommandResult({"publisher": publisher, "rows": rows}, [line])
 
 
@@ -115,7 +117,7 @@ def _take_over_from_poller(invocation: Invocation, condition: str, dry_run: bool
         f"{found.published:,} published rows {moved} to table {definition.outbox.table}_legacy",
         f"{found.pending:,} rows are left for the relay to publish",
     ]
-    return CommandResult(document, lines if dry_run else [*lines, _START_RELAY])
+    return CommandResult(document, lines if dry_run else [*lines, str(_START_RELAY)])
 
 
 @click.command("reshard")
@@ -147,5 +149,5 @@ def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bo
         show(planned.writers_wait)
         waited = None if dry_run else reshard.reshard(pipeline, planned, since=begin)
     edit = "" if definition.postgres.shards == shards else f"set postgres.shards: {shards} and "
-    lines = [] if dry_run else [f"shards: {shards}, all delivering; {edit}restart outboxctl watch"]
+    lines = [] if dry_run else [f"shards: {shards}, all delivering; {edit}restart {outboxctl('watch')}"]
     return CommandResult({**planned.document(), "dry_run": dry_run, "writers_waited_seconds": waited}, lines)

@@ -16,6 +16,7 @@ import psycopg
 
 from outbox_connectors.errors import AccessDenied, Failed, Refused, UsageError
 from outbox_connectors.shared.text.formatting import RunningTotal, count
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.failures import administration, dead_letter, parked
 from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import inbox_incomplete, inbox_missing
@@ -107,7 +108,7 @@ class _Selection:
         found, more = options.read_page(self.find, self.wanted.limit)
         letters = map(_whole, administration.read_whole(self.conn, found, self.table))
         invocation.show(
-            CommandResult(letters, _whole_lines(letters), verbatim=True)
+            CommandResult(letters, _whole_lines(letters))
         )  # reads the payloads, so it needs the session
         return CommandResult(None, (), notes=more)
 
@@ -283,7 +284,7 @@ def _open_session(dsn: str, command: str, table: str) -> Iterator[Connection]:
             raise inbox_incomplete(table, error, consumer_database.location(conn)) from None
         except psycopg.errors.InsufficientPrivilege as error:
             raise AccessDenied(
-                str(error).splitlines()[0], remedy="run outboxctl inbox init --grant <this role>"
+                str(error).splitlines()[0], remedy=f"run {outboxctl('inbox init --grant <this role>')}"
             ) from None
         except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
             raise Failed(

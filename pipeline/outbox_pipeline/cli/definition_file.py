@@ -9,10 +9,15 @@ import click
 
 from outbox_connectors.definition_file.key_reference import json_schema
 from outbox_connectors.errors import UsageError
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.output import CommandResult, Line
 
-_AFTER_COMPOSE = "next: in that folder, run docker compose up --wait, then outboxctl apply"
+_AFTER_INIT = (
+    sentence("next: review the definition, then run {} and {}", outboxctl("plan"), outboxctl("apply")),
+    sentence("without Kafka Connect, run {} and {} instead", outboxctl("relay --init"), outboxctl("relay")),
+)
+_AFTER_COMPOSE = sentence("next: in that folder, run docker compose up --wait, then {}", outboxctl("apply"))
 
 
 @click.command()
@@ -93,16 +98,13 @@ def init(
         lines += [
             f"written: {file.parent / starting_servers.COMPOSE_FILE}, with the servers",
             f"written: {file.parent / starting_servers.PRIVATE_FOLDER}/, with passwords; git ignores it",
-            output.hint(_AFTER_COMPOSE),
+            output.hint(str(_AFTER_COMPOSE)),
         ]
         if ports != starting_servers.USUAL_PORTS:
             chosen = ", ".join(f"{service} {port}" for service, port in ports.items())
             lines.append(f"the usual ports are taken, so this project has its own: {chosen}")
     else:
-        lines += [
-            output.hint("next: review the definition, then run outboxctl plan and outboxctl apply"),
-            output.hint("without Kafka Connect, run outboxctl relay --init and outboxctl relay instead"),
-        ]
+        lines += [output.hint(str(step)) for step in _AFTER_INIT]
     return CommandResult({**document, "schema_file": str(schema) if schema else None}, lines)
 
 
@@ -130,7 +132,7 @@ def _complete_checkout(file: Path, pipeline: str, missing: dict[str, str], dry_r
     starting_servers.write(file.parent, missing)
     lines: list[str | Line] = [
         f"written: {private}/, with new passwords; the project's other files are unchanged",
-        output.hint(_AFTER_COMPOSE),
+        output.hint(str(_AFTER_COMPOSE)),
         output.hint(
             "if this project has run on this machine before, its volumes still use the old passwords. "
             "To delete the volumes and their data, run docker compose down --volumes"

@@ -14,7 +14,7 @@ import click
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.text import formatting
-from outbox_connectors.shared.text.shell import as_invoked
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.application import Application
 from outbox_consumers.application.check import Forecast, Rehearsal, examine_name, find_old_events, rehearse
 from outbox_consumers.application.owed import OwedEvents, count_owed
@@ -90,7 +90,7 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
     findings = _findings(rehearsal)
     warnings = []
     if not has_inbox:
-        warnings.append(f"table {app.table} does not exist: create it with outboxctl inbox init")
+        warnings.append(f"table {app.table} does not exist: create it with {outboxctl('inbox init')}")
     if not rehearsal.records and not rehearsal.dead_letters:
         warnings.append("nothing was checked: there are no records and no dead letters")
     elif all(finding["forecast"] == Forecast.NO_TYPE for finding in findings):
@@ -153,7 +153,7 @@ def _examine_name(app: Application, conn: Connection, reference: str) -> dict[st
     try:
         examine_name(app, conn, reference)
     except RenamedConsumer as refusal:
-        return {"forecast": "renamed", "message": as_invoked(f"it would not start: {refusal}")}
+        return {"forecast": "renamed", "message": f"it would not start: {refusal}"}
     return None
 
 
@@ -232,7 +232,7 @@ def _describe_owed(event_type: str, events: int, partly_lost: bool) -> str:
     earlier = formatting.count(events, "event")
     text = f"the handler of {event_type} will first receive {earlier} from before its deployment"
     if partly_lost:
-        return f"{text}. Kafka has deleted earlier ones: publish them again with outboxctl replay"
+        return f"{text}. Kafka has deleted earlier ones: publish them again with {outboxctl('replay')}"
     return text
 
 

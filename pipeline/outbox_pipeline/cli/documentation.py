@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from outbox_connectors.errors import UsageError
+from outbox_connectors.shared.text.shell import outboxctl
 
 _PACKAGE: Final = Path(__file__).parents[1]
 # The wheel has the pages in the package (see pyproject.toml). An editable install reads those of the clone.
@@ -36,7 +37,9 @@ def read(reference: str) -> str:
     path, _, anchor = reference.partition("#")
     if path not in paths():
         similar = get_close_matches(path, paths(), n=1)
-        remedy = f"did you mean {similar[0]}?" if similar else "start with outboxctl runbook docs/index.md"
+        remedy = (
+            f"did you mean {similar[0]}?" if similar else f"start with {outboxctl('runbook docs/index.md')}"
+        )
         raise UsageError(f"there is no page {path!r}", remedy=remedy)
 
     text = _FOR_SITE_OR_TESTS.sub("", (_ROOT / path).read_text("utf-8"))

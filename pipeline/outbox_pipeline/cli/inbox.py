@@ -16,6 +16,7 @@ from outbox_connectors.definition import Partitioning
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text import quantities
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import durable, sql
 from outbox_consumers.application import account
 from outbox_consumers.application.account import EntryCount, EventState, StateReason
@@ -199,7 +200,7 @@ def status(target: InboxTarget) -> CommandResult:
     lines = [*_status_lines(document), *finding_lines(findings)]
     if lacks_index:
         slow = "the inbox was read in full, because it has no index of discarded ids"
-        lines.append(output.hint(f"{slow}: run outboxctl inbox init again, as the owner of the inbox"))
+        lines.append(output.hint(f"{slow}: run {outboxctl('inbox init')} again, as the owner of the inbox"))
     return CommandResult(document, lines, findings=findings)
 
 
@@ -413,8 +414,8 @@ def forget(
         lines.append(output.hint(kept))
     if forgotten:
         again = (
-            "these events are not redelivered automatically. Republish them with outboxctl replay, "
-            "or stop the consumer and run outboxctl rewind"
+            f"these events are not redelivered automatically. Republish them with {outboxctl('replay')}, or "
+            f"stop the consumer and run {outboxctl('rewind')}"
         )
         lines.append(output.hint(again))
     return CommandResult({"forgotten": forgotten, "applied": not dry_run}, lines)

@@ -1,6 +1,7 @@
 """Command results and all printing. Results go to stdout, and everything else goes to stderr.
 
-All text is escaped here, so callers can safely pass untrusted input. Long messages are also shortened.
+All text is escaped here, so callers can safely pass untrusted input. A line is never cut,
+because it may contain a command, so callers shorten long values with `excerpt`.
 """
 
 from __future__ import annotations
@@ -12,16 +13,22 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 import click
 
 from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_connectors.findings import Finding, Severity
-from outbox_connectors.shared.text.escaping import escaped, excerpt, excerpt_message, json_text, unwrap_lines
+from outbox_connectors.shared.text.escaping import (
+    error_lines,
+    escaped,
+    excerpt,
+    json_text,
+    unwrap_lines,
+    whole,
+)
 from outbox_connectors.shared.text.formatting import RunningTotal
-from outbox_connectors.shared.text.shell import as_invoked
 from outbox_pipeline.cli import json_log
 
 PRECEDENCE: Final = (
@@ -68,7 +75,6 @@ class CommandResult:
     outcome: int = ExitCode.OK  # the exit code if there are no findings
     notes: Iterable[Line] = ()  # printed after the document or the lines
     streamed: bool = False  # one of many results, so the document is printed on one line
-    verbatim: bool = False  # `lines` are data, so commands in them are not rewritten
     findings: Sequence[Finding] = ()
     advice: Sequence[Finding] = ()  # findings that affect the exit code only if they are critical
 
@@ -123,14 +129,14 @@ def logs_json() -> bool:
 
 def log(level: int, text: str, **fields: object) -> None:
     """Print a line of the JSON log."""
-    click.echo(json_log.line(level, excerpt_message(text), **fields), err=True)
+    click.echo(json_log.line(level, whole(text), **fields), err=True)
 
 
 def show(result: CommandResult, *, as_json: bool) -> None:
     """Print a result and then its notes. The result is JSON if `as_json` is set or `lines` is None."""
     _end_total()
     if result.lines is not None and not as_json:
-        _print(result.lines, verbatim=result.verbatim)
+        _print(result.lines)
     elif isinstance(result.document, Iterator):
         opening = "["
         for document in result.document:
@@ -147,17 +153,9 @@ def print_records(lines: Iterable[str]) -> None:
     click.echo("\n".join(map(escaped, lines)))
 
 
-def _as_invoked(line: str | Line) -> str | Line:
-    return as_invoked(line) if isinstance(line, str) else replace(line, text=as_invoked(line.text))
-
-
-def _print(lines: Lines, *, verbatim: bool = False) -> None:
-    """Escape and print lines. In JSON log mode, each line's label determines its log level.
-
-    Unless `verbatim` is set, any outboxctl commands in the text are rewritten to match how the program was
-    started, for example through manage.py.
-    """
-    for line in lines if verbatim else map(_as_invoked, lines):
+def _print(lines: Lines) -> None:
+    """Escape and print lines. In JSON log mode, each line's label determines its log level."""
+    for line in lines:
         _end_total()
         if _stream.json_log:
             text = line if isinstance(line, str) else line.label + line.text
@@ -167,15 +165,15 @@ def _print(lines: Lines, *, verbatim: bool = False) -> None:
             click.echo(escaped(line))
         else:
             label = line.label and click.style(escaped(line.label), fg=line.colour, bold=line.bold)
-            click.echo(label + excerpt_message(line.text), err=line.stderr)
+            click.echo(label + whole(line.text), err=line.stderr)
 
 
 def failure(error: OutboxError) -> CommandResult:
     """Return the result of a command that raised `error`."""
     remedy = "\n".join(error.choices) or error.remedy
-    details = {"problem": error.problem, "where": error.where, "remedy": as_invoked(remedy)}
+    details = {"problem": error.problem, "where": error.where, "remedy": remedy}
     document = {"error": details, "exit_code": int(error.exit_code)}
-    first, *choices = error.lines
+    first, *choices = error_lines(error)
     return CommandResult(document, (), error.exit_code, [error_line(first), *map(hint, choices)])
 
 

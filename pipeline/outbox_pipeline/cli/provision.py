@@ -27,6 +27,7 @@ from outbox_connectors.errors import (
 )
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_connectors.shared.text.masking import HIDDEN
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import yes_option
@@ -45,8 +46,7 @@ from outbox_pipeline.provision import (
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator, refuse_blocked
 from outbox_pipeline.servers import postgres, time_limits
-from outbox_pipeline.servers.plan import Plan, Removal, State
-from outbox_pipeline.servers.postgres.positions import APPLY
+from outbox_pipeline.servers.plan import APPLY, Plan, Removal, State
 from outbox_pipeline.servers.postgres.step_sql import SEARCH_PATH
 from outbox_pipeline.servers.state import origin, publisher
 from outbox_pipeline.servers.state.relay_names import relay_names
@@ -220,8 +220,8 @@ def _apply_for_relay(pipeline: Pipeline, *, dry_run: bool, add_partitions: bool)
     _note_newer_servers(pipeline, ask_connect=False)
     if pipeline.definition.has_kafka:
         pipeline.on_progress(
-            "note: the relay publishes this outbox, so no connector is set up. Restart the relay if you have "
-            "changed the definition. To use a connector instead, see outboxctl switch --help"
+            "note: the relay publishes this outbox, so no connector is set up. Restart the relay if you "
+            f"have changed the definition. To use a connector instead, see {outboxctl('switch --help')}"
         )
 
     comparison = set_up_relay(pipeline, dry_run=dry_run, add_partitions=add_partitions)
@@ -264,9 +264,9 @@ def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
         *json_text(connector, indent=2).split("\n"),
     ]
     if unread_slots:
-        kept = "it keeps all WAL until the connector starts or you run outboxctl destroy"
+        kept = f"it keeps all WAL until the connector starts or you run {outboxctl('destroy')}"
         lines.append(output.warning_line(f"nothing reads slot {pipeline.slot}: {kept}"))
-    lines.append("next: deploy the connector with this configuration, then run outboxctl apply again")
+    lines.append(f"next: deploy the connector with this configuration, then run {outboxctl('apply')} again")
 
     document = {**done.document(), "proof": None, "connectors": [connector], "unread_slots": unread_slots}
     return CommandResult(document, lines, ExitCode.DIFFERENT)
@@ -316,7 +316,7 @@ def _apply_result(done: Plan, delivery: delivery_check.DeliveryCheck | None = No
         "steady_seconds": steady_seconds and round(steady_seconds, 3),
         "canary_seconds": canary_seconds and round(canary_seconds, 3),
     }
-    line = "the task is running, but delivery was not tested: run outboxctl audit"
+    line = f"the task is running, but delivery was not tested: run {outboxctl('audit')}"
     if canary_seconds is not None:
         task = (
             ""
@@ -338,7 +338,7 @@ def ddl(invocation: Invocation) -> CommandResult:
     from outbox_pipeline.frameworks.ddl import outbox_script  # imports the consumers
 
     script = outbox_script(invocation.load_definition())
-    return CommandResult({"statements": [script]}, f"{script};".split("\n"), verbatim=True)
+    return CommandResult({"statements": [script]}, f"{script};".split("\n"))
 
 
 @click.command()

@@ -13,6 +13,7 @@ from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import ExitCode, Failed, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import count
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.account_findings import finding_lines
 from outbox_pipeline.cli.audit import audit_lines, id_lines
@@ -280,10 +281,12 @@ def _write_off_lines(
     lines += [*id_lines("event", done.ids, done.events), *(f"gap: {gap}" for gap in gaps)]
     if dry_run and done.rows:
         have = count(len(done.rows), "still has its row", "still have their rows")
-        lines.append(f"of these events, {have}: outboxctl recover --include-unknown can publish them instead")
+        lines.append(
+            f"of these events, {have}: {outboxctl('recover --include-unknown')} can publish them instead"
+        )
     for gap in done.newer_gaps:
         why = "a gap stays open, because the same problem has occurred again"
-        lines.append(output.warning_line(f"{why}: {gap}; see outboxctl status"))
+        lines.append(output.warning_line(f"{why}: {gap}; see {outboxctl('status')}"))
     return lines
 
 
@@ -316,7 +319,7 @@ def _write_off_here(
         try:
             newer_gaps += files.write_off(gaps, reason, tables)
         except OSError as error:
-            remedy = "run this as the same user as outboxctl watch, with the same XDG_STATE_HOME"
+            remedy = f"run this as the same user as {outboxctl('watch')}, with the same XDG_STATE_HOME"
             raise Failed(
                 f"cannot be written: {error.strerror}", where=str(files.folder), remedy=remedy
             ) from error

@@ -12,6 +12,7 @@ import click
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.service.signals import Stopping
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import log_format_option, moved_option
@@ -162,7 +163,7 @@ def _read_undelivered(
         blocked = dead_letters.count_blocked(pipeline.conn, pipeline.definition)
         # The table also contains dead letters from other relays and from killed workers.
         recent = dead_letters.count(pipeline.conn, pipeline.definition, seconds=time.monotonic() - began)
-    see = "see outboxctl dead-letters outbox list"
+    see = f"see {outboxctl('dead-letters outbox list')}"
     if blocked:
         return f"rows blocked by dead letters: {blocked:,}; {see}", ExitCode.WARNING
     if dead := max(recent, done.dead_letters):

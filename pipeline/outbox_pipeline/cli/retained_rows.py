@@ -8,6 +8,7 @@ import click
 
 from outbox_connectors.errors import UsageError
 from outbox_connectors.shared.text.formatting import count
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
@@ -133,7 +134,7 @@ def _pruned_lines(done: prune.PruneResult, dry_run: bool) -> Lines:
         yield output.warning_line(f"stopped early: {done.stopped}")
     if undecided := done.unverified - done.expired:
         yield output.warning_line(
-            f"{undecided:,} old rows are kept: they are not known to be delivered; run outboxctl audit"
+            f"{undecided:,} old rows are kept: they are not known to be delivered; run {outboxctl('audit')}"
         )
     if done.expired:
         yield output.warning_line(

@@ -10,6 +10,7 @@ import click
 
 from outbox_connectors.errors import Refused, UsageError, nearest
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import Consumer
 from outbox_consumers.application import rewind
 from outbox_consumers.application.rewind import RewindPlan, RewindRequest
@@ -201,7 +202,8 @@ def _warnings(consumer: Consumer, plan: RewindPlan) -> Iterator[str]:
     elif truncated:
         yield (
             f"Kafka may not reach back that far: the oldest remaining records of {some_of(truncated)} are "
-            "not older than that time. Use outboxctl replay to republish events that are still in the outbox"
+            f"not older than that time. Use {outboxctl('replay')} to republish events that are still in the "
+            "outbox"
         )
     if plan.inbox_since is not None:
         yield f"the inbox no longer has the ids of events before {plan.inbox_since:%Y-%m-%d %H:%M} UTC"

@@ -17,6 +17,7 @@ from outbox_connectors.definition_file.loading import load_all
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_connectors.shared.text.formatting import count, duration
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_consumers.application import account
 from outbox_consumers.application.account import ConsumerProgress, InboxEntry, StateReason, StoredConsumer
 from outbox_consumers.application.stored_jobs import find_jobs
@@ -34,9 +35,11 @@ from outbox_pipeline.servers.postgres import outbox_shape
 Document = dict[str, Any]
 _READ = {True: "read", False: "not read yet", None: "not read: the group has no offsets for this topic"}
 _OUTCOMES = {
-    Outcome.IN_FLIGHT: "in flight, or not compared yet: run outboxctl status to compare",
-    Outcome.MISSING: "missing: run outboxctl recover to publish it",
-    Outcome.DELIVERED: "delivered according to the checkpoint, but no record was found: run outboxctl audit",
+    Outcome.IN_FLIGHT: sentence("in flight, or not compared yet: run {} to compare", outboxctl("status")),
+    Outcome.MISSING: sentence("missing: run {} to publish it", outboxctl("recover")),
+    Outcome.DELIVERED: sentence(
+        "delivered according to the checkpoint, but no record was found: run {}", outboxctl("audit")
+    ),
 }
 _COPIES_SHOWN = 5
 MAX_LIMIT = 1000
@@ -297,7 +300,9 @@ def _lines(events: Sequence[Document], jobs: Sequence[Document], no_record: str)
 def _stages(event: Document, no_record: str) -> Iterator[tuple[str, str]]:
     row = event["row"]
     if row is None:
-        causes = "pruned, erased, deleted when it was published, or moved by outboxctl switch --published"
+        causes = (
+            f"pruned, erased, deleted when it was published, or moved by {outboxctl('switch --published')}"
+        )
         yield "written", f"the row is no longer in the outbox: it was {causes}"
     else:
         parts = [row["occurred_at"], row["transaction"] and f"transaction {row['transaction']}"]

@@ -24,8 +24,9 @@ from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.service.signals import Stopping
 from outbox_connectors.shared.service.standard_output import never_blocking, reader_gone
 from outbox_connectors.shared.text import quantities
-from outbox_connectors.shared.text.escaping import excerpt_message
+from outbox_connectors.shared.text.escaping import whole
 from outbox_connectors.shared.text.formatting import size
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import FiniteRange, log_format_option
 from outbox_pipeline.cli.output import NOTHING, CommandResult
@@ -279,7 +280,7 @@ def _watch_one(invocation: Invocation, definition: Definition, options: WatchOpt
 def _run(watch: RunningWatch, show: Callable[[Assessment], None]) -> None:
     watch.run(show)
     if watch.failure:
-        remedy = "run outboxctl watch as a service that restarts automatically"
+        remedy = f"run {outboxctl('watch')} as a service that restarts automatically"
         raise Failed(f"the watch ended: {watch.failure}", remedy=remedy)
 
 
@@ -312,7 +313,7 @@ class _Lines:
 
     def _write(self, answer: Assessment, entry: list[str]) -> None:
         status = document.status(answer.facts, answer.verdict)
-        lines = [excerpt_message(self._prefix + line) for line in entry]
+        lines = [whole(self._prefix + line) for line in entry]
         if output.logs_json():
             verdict, pipeline = answer.verdict, answer.facts.names.pipeline
             fields = {"pipeline": pipeline, "verdict": verdict.key, "severity": verdict.severity.value}

@@ -10,8 +10,9 @@ from uuid import UUID
 import click
 
 from outbox_connectors.errors import ExitCode, UsageError
-from outbox_connectors.shared.text import quantities, shell
+from outbox_connectors.shared.text import quantities
 from outbox_connectors.shared.text.escaping import excerpt
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.webhooks import Endpoints, Webhooks, webhook_tables
 from outbox_consumers.webhooks.endpoints import COPIED
 from outbox_pipeline.cli import Invocation, consumer_database, options, output, pass_invocation
@@ -111,7 +112,7 @@ def send_test(name: str, reference: str, dry_run: bool) -> CommandResult:
         raise webhook_tables.copy_refusal([name])
     if state != "active":
         lost = ", and collects no events" if state == "gone" else ""
-        resume = shell.command("outboxctl webhooks resume {}", name)
+        resume = outboxctl("webhooks resume {}", name)
         output.print_warning(f"endpoint {name} is {state}{lost}: run {resume}")
     if dry_run:
         return _changed(name, f"send a test event to {url}", dry_run)

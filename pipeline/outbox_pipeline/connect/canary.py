@@ -17,7 +17,7 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused
 from outbox_connectors.findings import Severity
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
@@ -105,7 +105,7 @@ def _send(conn: Connection, definition: Definition) -> heartbeats.Heartbeat:
         raise Failed(
             f"no canary was sent: {error.diag.message_primary}",
             where=f"table {definition.heartbeat_table}",
-            remedy="run outboxctl apply; if that table already exists, run it as the table's owner",
+            remedy=f"run {outboxctl('apply')}; if that table already exists, run it as the table's owner",
         ) from error
 
 
@@ -124,7 +124,7 @@ def _refuse_harmful(conn: Connection, definition: Definition, diverged: Collecti
         broken = _slot_failure(seen, definition) or _connector_failure(seen, definition.connect.connector)
         if broken is not None:
             raise Failed(f"no canary was sent: {broken[0]}", where=where, remedy=broken[1])
-    remedy = "see outboxctl plan: a canary could block a connector that differs from the definition"
+    remedy = f"see {outboxctl('plan')}: a canary could block a connector that differs from the definition"
     raise Refused(f"no canary was sent: {reason}", where=where, remedy=remedy)
 
 
@@ -181,13 +181,13 @@ def _external_failure(slot: Slot | None, definition: Definition) -> tuple[str, s
     """Return the slot's state and a remedy, for a canary that an external connector has not delivered."""
     name = definition.postgres.slot
     if slot is None or slot.lost:
-        return f"slot {name} is missing or lost", "run outboxctl recover"
+        return f"slot {name} is missing or lost", f"run {outboxctl('recover')}"
     if not slot.active:
         return f"no process reads slot {name}", "see the connector's log, in the service that runs it"
     return (
         f"slot {name} is being read",
-        "check that the connector is configured as outboxctl render shows, and read its log. If PostgreSQL "
-        "was restored or failed over, stop the connector and run outboxctl recover",
+        f"check that the connector is configured as {outboxctl('render')} shows, and read its log. If "
+        f"PostgreSQL was restored or failed over, stop the connector and run {outboxctl('recover')}",
     )
 
 
@@ -206,17 +206,17 @@ def _connector_failure(seen: PathState, name: str) -> tuple[str, str] | None:
     if seen.connect_problem:
         return f"Kafka Connect does not answer: {seen.connect_problem}", "check connect.url and the worker"
     if seen.connector is None:
-        return f"connector {name} does not exist", "run outboxctl apply"
+        return f"connector {name} does not exist", f"run {outboxctl('apply')}"
 
     failed = next((task for task in seen.connector.tasks if task.state == "FAILED"), None)
     if failed is not None:
         return (
             f"task {failed.id} of connector {name} has FAILED: {failed.trace_line}",
-            "fix the cause, then run outboxctl connectors restart --failed",
+            f"fix the cause, then run {outboxctl('connectors restart --failed')}",
         )
 
     if seen.connector.state != "RUNNING":
-        status = shell.command("outboxctl connectors status {}", name)
+        status = outboxctl("connectors status {}", name)
         return f"connector {name} is {seen.connector.state}", f"see {status}"
     return None
 
@@ -236,7 +236,7 @@ def _delivery_failure(
     if confirmed > position:
         return (
             f"Debezium has read past the canary at {lsn.text(position)} without delivering it",
-            "check the publication, table.include.list and topic.prefix with outboxctl plan",
+            f"check the publication, table.include.list and topic.prefix with {outboxctl('plan')}",
         )
 
     if not topic_exists:

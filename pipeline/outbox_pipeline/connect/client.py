@@ -20,18 +20,27 @@ from outbox_connectors.connector.versions import Floor, Version
 from outbox_connectors.definition import Connect
 from outbox_connectors.definition_file import preserved_properties
 from outbox_connectors.errors import AccessDenied, Failed, OutboxError, Unsupported
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.connect import answers
 from outbox_pipeline.connect.answers import ConnectorStatus, FieldError, SourceOffset, TaskStatus, explained
-from outbox_pipeline.connect.transport import HttpAnswer, NoSuchPath, NotKafkaConnect, NotOffered, Transport
+from outbox_pipeline.connect.transport import (
+    HttpAnswer,
+    NoSuchPath,
+    NotKafkaConnect,
+    NotOffered,
+    RequestFailed,
+    Transport,
+)
 from outbox_pipeline.servers import time_limits
 
 __all__ = ["ConnectClient", "ConnectorStatus", "FieldError", "SourceOffset", "TaskStatus"]
 
 OFFSET_NOT_OFFERED = "the stored offset cannot be read: that needs Kafka Connect 3.5 or later"
 DELETED_BY_ANOTHER = "was deleted by another client after it had been registered"
-OWNED_BY_ANOTHER = (
-    "if this cluster's connectors are managed by a Kubernetes operator or from a repository, add the "
-    "output of outboxctl render there, then set connect.managed_by: operator"
+OWNED_BY_ANOTHER = sentence(
+    "if this cluster's connectors are managed by a Kubernetes operator or from a repository, add the output "
+    "of {} there, then set connect.managed_by: operator",
+    outboxctl("render"),
 )
 # This value passes Connect's validation, but creating a producer fails because it is below
 # request.timeout.ms. The task then fails before it connects to the database (measured on Kafka 3.6.2).
@@ -253,10 +262,10 @@ class ConnectClient:
             answer = self._http.send(
                 "PUT", path, body=body, config=config, timeout=time_limits.CONNECT_CHANGE
             )
-        except Failed as error:
-            if class_name in error.problem:
-                return (FieldError("connector.class", explained(error.problem, config)),)
-            raise
+        except RequestFailed as error:
+            if class_name not in error.answer.message:
+                raise
+            answer = error.answer
         if answer.status >= 400:
             return (FieldError("connector.class", explained(answer.message, config)),)
 
@@ -453,7 +462,7 @@ class ConnectClient:
 
     def _wait_until_visible(self, name: str) -> None:
         problem = f"connector {name} {DELETED_BY_ANOTHER}, or is still not visible"
-        self._wait_until(lambda: self.config(name) is not None, problem, remedy=OWNED_BY_ANOTHER)
+        self._wait_until(lambda: self.config(name) is not None, problem, remedy=str(OWNED_BY_ANOTHER))
 
     def _wait_until(
         self,

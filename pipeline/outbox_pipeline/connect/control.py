@@ -11,6 +11,7 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect import identity, offsets, registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import OffsetChange, Positions
@@ -120,7 +121,7 @@ def restart(
     """
     if before.state == "STOPPED":
         problem = f"connector {target.name} is STOPPED: a restart does nothing"
-        raise Failed(problem, remedy="outboxctl connectors resume")
+        raise Failed(problem, remedy=str(outboxctl("connectors resume")))
     if only_failed and not before.failed:
         return False
     if not force:

@@ -23,6 +23,7 @@ from psycopg.rows import tuple_row
 from outbox_connectors.connector import ownership
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
@@ -111,7 +112,10 @@ class HeartbeatCheck:
         self._ask_servers()
         if not self._seen:
             name = self._definition.connect.connector
-            return f"it is not known whether outboxctl apply created connector {name}: {self._connect_error}"
+            return (
+                f"it is not known whether {outboxctl('apply')} created connector {name}: "
+                f"{self._connect_error}"
+            )
         return None if self._live is None else ownership.why_foreign(self._definition, self._live)
 
     def _ask_servers(self) -> None:

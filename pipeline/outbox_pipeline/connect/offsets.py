@@ -27,6 +27,7 @@ from outbox_connectors.connector.versions import MODES_WITHOUT_SNAPSHOT
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.transport import NotOffered
@@ -371,7 +372,7 @@ def _require_stopped(status: ConnectorStatus | None) -> None:
         state = status.state if status else "deleted"
         raise Refused(
             f"offsets can be changed only while the connector is STOPPED; it is {state}",
-            remedy="outboxctl connectors stop",
+            remedy=str(outboxctl("connectors stop")),
         )
 
 
@@ -394,7 +395,9 @@ def _require_startable(positions: Positions, wanted: int) -> None:
             "rows would be skipped without an error until the log reaches that position"
         )
     if wanted == 0:
-        raise UsageError("0/0 is not a position to resume from", remedy="outboxctl connectors offsets reset")
+        raise UsageError(
+            "0/0 is not a position to resume from", remedy=str(outboxctl("connectors offsets reset"))
+        )
 
 
 def _safe(positions: Positions) -> str:

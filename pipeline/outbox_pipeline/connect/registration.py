@@ -32,6 +32,7 @@ from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, FieldError
 from outbox_pipeline.connect.source_server import is_same_server
 from outbox_pipeline.servers import OnProgress
@@ -329,7 +330,7 @@ def explain(status: ConnectorStatus) -> str:
     if not status.tasks:
         return (
             "no task: Debezium is still starting, creating its slot (which waits for open transactions), or "
-            "retrying a slot that it cannot read; run outboxctl status to find out"
+            f"retrying a slot that it cannot read; run {outboxctl('status')} to find out"
         )
 
     for task in status.tasks:

@@ -30,7 +30,7 @@ import psycopg
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.versions import FIXES_COMMIT_OFFSETS, Version
 from outbox_connectors.errors import Failed, Refused
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.servers.postgres import catalog, lsn
@@ -118,7 +118,7 @@ def protect_slot(client: ConnectClient, name: str, action: str) -> None:
     if status is not None and status.tasks:
         raise Refused(
             f"{action} of connector {name} refused, rows could be lost: {DROPS_SLOT}",
-            remedy="outboxctl recover  # fixes this setting and publishes the rows written meanwhile"
+            remedy=f"{outboxctl('recover')}  # fixes this setting and publishes the rows written meanwhile"
             if View(config).is_for_outbox
             else "plan a new snapshot: even changing this setting stops the task once",
         )
@@ -196,12 +196,12 @@ def remedy(name: str, offset: SourceOffset, *, stopped: bool) -> str:
     if position is None:
         return "--force skips this check"
 
-    set_offset = shell.command("outboxctl connectors offsets set {} {} --yes", lsn.text(position), name)
-    back = f"{set_offset} && {shell.command('outboxctl connectors resume {}', name)}"
+    set_offset = outboxctl("connectors offsets set {} {} --yes", lsn.text(position), name)
+    back = f"{set_offset} && {outboxctl('connectors resume {}', name)}"
     if stopped:
         why = "Debezium can skip rows only if it resumes exactly at a row, and no row begins at that byte"
         return f"{back}  # resumes one byte before the stored offset; no row is skipped or repeated. {why}"
     return (
         "wait until the stored offset has advanced and repeat the command; if the offset does not advance: "
-        f"{shell.command('outboxctl connectors stop {} --force', name)} && {back}"
+        f"{outboxctl('connectors stop {} --force', name)} && {back}"
     )

@@ -91,9 +91,17 @@ class ConnectIsDown(Unreachable):
 
     def __init__(self, cause: Unreachable) -> None:
         slots_hint = "To inspect a slot in the meantime, set PGHOST etc. and use --slot NAME"
-        remedy = f"{cause.remedy}. {slots_hint}".removeprefix(". ")
+        remedy = f"{cause.remedy}. {slots_hint}" if cause.remedy else slots_hint
         super().__init__(cause.problem, where=cause.where, remedy=remedy)
         self.cause = cause
+
+
+class RequestFailed(Failed):
+    """Kafka Connect answered with an error. `answer` has its status and its own message."""
+
+    def __init__(self, answer: HttpAnswer, where: str) -> None:
+        super().__init__(answer.message, where=where)
+        self.answer = answer
 
 
 class NotKafkaConnect(Unreachable):
@@ -325,7 +333,7 @@ class Transport:
             return answer
         if answer.status == 500 and answer.message.startswith(_TIMED_OUT):
             raise self._unreachable(answer.message, "check the worker's log")
-        raise Failed(answer.message, where=self.where)
+        raise RequestFailed(answer, where=self.where)
 
     def _unreachable(self, problem: str, remedy: str) -> Unreachable:
         return Unreachable(problem, where=self.where, remedy=remedy)

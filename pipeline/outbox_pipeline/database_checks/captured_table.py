@@ -27,6 +27,7 @@ from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import Command
 from outbox_pipeline import sql as statements
 from outbox_pipeline.database_checks import replica_identities
 from outbox_pipeline.database_checks.autocreate import with_descendants
@@ -712,7 +713,7 @@ def _alter(live: CapturedTables) -> str:
 
 def _checked_command(
     identities: Sequence[tuple[SourceTable, str]], statements: Sequence[str], tables: Sequence[SourceTable]
-) -> str:
+) -> Command:
     """Return a command that sets identities, runs statements, and rolls back if writes to `tables` fail."""
     changes = [f"ALTER TABLE {table.quoted} REPLICA IDENTITY {identity}" for table, identity in identities]
     check = step_sql.write_check(table.quoted for table in tables)

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Final
 
 from outbox_connectors import checks
 from outbox_connectors.checks import value_rules
+from outbox_connectors.checks.codes import Trait, has_trait
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import Definition
@@ -24,20 +24,10 @@ from outbox_pipeline.database_checks import (
     wide_publication,
 )
 from outbox_pipeline.database_checks.database_checks import ConnectorState, SourceDatabase
+from outbox_pipeline.servers.plan import APPLY
 from outbox_pipeline.servers.postgres import positions
 from outbox_pipeline.servers.postgres.captured_tables import HEARTBEAT_QUERY
 from outbox_pipeline.servers.postgres.shell_commands import for_standby
-
-# The codes of findings about a column that makes the Event Router fail on the next row.
-ROUTER_COLUMN_CODES: Final = frozenset({"missing_column", "column_type"})
-# The codes of findings about a table that the connector includes, but whose changes do not arrive.
-SKIPPED_TABLE_CODES: Final = frozenset(
-    {"not_published", "not_included", "nothing_captured", "no_such_table", "partition_root", "unlogged_table"}
-)
-# The codes of findings whose usual step is a heartbeat query.
-_HEARTBEAT_CODES: Final = frozenset(
-    {"no_heartbeat", "bare_heartbeat", "heartbeat_query", "heartbeat_query_unused"}
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +110,7 @@ def _present_problems(
     of_writes += [one for one in of_database if one.code == record_keys.CODE and not one.is_precaution]
 
     present = of_writes + [finding for finding in of_database if finding.code != "no_replica_identity"]
-    present += [finding for finding in of_config if finding.code in ROUTER_COLUMN_CODES]
+    present += [finding for finding in of_config if has_trait(finding, Trait.ROUTER_COLUMN)]
     critical = [finding for finding in present if finding.severity is Severity.CRITICAL]
     doubtful = of_writes + [finding for finding in of_database if unpublished_tables(finding)]
     return (*critical, *(finding for finding in doubtful if finding.severity is Severity.WARNING))
@@ -135,7 +125,7 @@ def unpublished_tables(finding: Finding) -> list[str]:
 def _without_writes(finding: Finding) -> Finding:
     """Adapt a finding's next step for a connector that reads from a read-only standby."""
     is_about_heartbeats = (
-        finding.code in _HEARTBEAT_CODES or finding.evidence.get("property") == HEARTBEAT_QUERY
+        has_trait(finding, Trait.HEARTBEAT) or finding.evidence.get("property") == HEARTBEAT_QUERY
     )
     step = missing_heartbeat.ON_STANDBY if is_about_heartbeats else for_standby(finding.next_step)
     return replace(finding, next_step=step)
@@ -145,7 +135,7 @@ def _step_of_pipeline(finding: Finding) -> NextStep:
     """Adapt a finding's next step for a pipeline, where outboxctl manages the publication and the slot."""
     # The warnings are about other tables than the outbox, which `apply` does not publish.
     if finding.code in ("publication_missing", "not_published") and finding.severity is Severity.CRITICAL:
-        return NextStep(commands=(positions.APPLY,))
+        return NextStep(commands=(APPLY,))
     if finding.code in (positions.PositionCode.SLOT_LOST, database_checks.LATE_PUBLICATION):
         return positions.RECOVERY
     return finding.next_step

@@ -19,6 +19,7 @@ from outbox_connectors.connector.versions import OLDEST_DECODING_STANDBY, Versio
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.database_checks import (
     autocreate,
@@ -194,10 +195,10 @@ def _past_publication(database: SourceDatabase, slot: Slot) -> NextStep:
     position = lsn.text(slot.confirmed_lsn or 0)
     commands = (
         psql(fail_if(_HAS_MOVED.format(slot.name, position), "the slot has moved")),
-        "outboxctl connectors stop",
+        outboxctl("connectors stop"),
         psql(slots.advance_to_end(slot)),
-        "outboxctl connectors offsets reset",
-        "outboxctl connectors resume",
+        outboxctl("connectors offsets reset"),
+        outboxctl("connectors resume"),
     )
     return NextStep(advice, commands)
 

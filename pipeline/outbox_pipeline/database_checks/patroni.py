@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.shell import Sentence, outboxctl, sentence
 from outbox_pipeline import sql as statements
 from outbox_pipeline.database_checks import server
 from outbox_pipeline.database_checks.server import LiveServer
@@ -20,7 +21,7 @@ from outbox_pipeline.servers.postgres import providers
 from outbox_pipeline.servers.postgres.catalog import Slot
 
 _GUIDE: Final = "docs/how-to/fail-over.md"
-_ASK_A_STANDBY: Final = "check each standby with outboxctl failover-check"
+_ASK_A_STANDBY: Final = sentence("check each standby with {}", outboxctl("failover-check"))
 
 
 def findings(conn: Connection, slot: Slot) -> Iterator[Finding]:
@@ -99,6 +100,6 @@ def _not_checked(slot: Slot, reason: str) -> Finding:
     return Finding("failover_not_checked", Severity.OK, cause, NextStep(_ASK_A_STANDBY), _GUIDE)
 
 
-def _would_lose(slot: Slot, reason: str, advice: str) -> Finding:
+def _would_lose(slot: Slot, reason: str, advice: str | Sentence) -> Finding:
     cause = f"a failover or switchover would lose slot {slot.name}, because {reason}"
     return Finding("failover_loses_slot", Severity.WARNING, cause, NextStep(advice), _GUIDE)

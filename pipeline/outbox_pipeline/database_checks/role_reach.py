@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import read_rows
 from outbox_pipeline.servers.postgres.providers import OWN_SERVER, PLUGINS, Provider
@@ -194,7 +195,7 @@ def _other_databases(reach: RoleReach, role: str, database: str, provider: Provi
         )
         if provider.has_superuser:
             note = ", unless pg_hba.conf prevents it. The current user is not allowed to read that file"
-            step = f"run outboxctl doctor as a superuser. Alternatively, {step}"
+            step = f"run {outboxctl('doctor')} as a superuser. Alternatively, {step}"
     if names:
         cause = (
             f"role {role} can connect to other databases ({some_of(names, 5)}) and decode their changes{note}"

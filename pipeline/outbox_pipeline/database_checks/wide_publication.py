@@ -17,6 +17,7 @@ from psycopg import sql
 from outbox_connectors.connector.config_view import View, is_plain_name, understands_filters
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.database_checks import autocreate, captured_table
 from outbox_pipeline.servers.plan import quoted
 from outbox_pipeline.servers.postgres.captured_tables import HEARTBEAT_QUERY, CapturedTables
@@ -68,7 +69,7 @@ def mentioned_in(finding: Finding) -> Finding:
     """
     advice = (
         f"{finding.next_step.advice}. To prevent this for future tables, publish only the captured tables. "
-        "Run outboxctl doctor for the steps"
+        f"Run {outboxctl('doctor')} for the steps"
     )
     return replace(finding, next_step=replace(finding.next_step, advice=advice))
 

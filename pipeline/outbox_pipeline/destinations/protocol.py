@@ -17,6 +17,7 @@ from outbox_connectors.record import OutboxEvent, Row
 from outbox_connectors.shared.service.metrics import (
     MetricReading,
 )
+from outbox_connectors.shared.text.shell import Sentence, outboxctl, sentence
 
 if TYPE_CHECKING:
     from outbox_pipeline.servers import Connection, OnProgress
@@ -29,18 +30,24 @@ _SLOWEST_WITH_PROGRESS: Final = 5  # attempts; the pause is then 1.6 s
 _DELIVERED_PER_REJECTED: Final = 4
 PROGRESS_DELAY_SECONDS: Final = 2.0  # a progress record that cannot be written in this time is dropped
 
-_NO_CONNECTOR: Final = (
-    "there is no connector or slot. Use outboxctl relay to publish, and outboxctl status to monitor it"
+_NO_CONNECTOR: Final = sentence(
+    "there is no connector or slot. Use {} to publish, and {} to monitor it",
+    outboxctl("relay"),
+    outboxctl("status"),
 )
 # The commands and options that need Kafka or Kafka Connect, each with what to do instead.
-NEED_KAFKA: Final[Mapping[str, str]] = {
+NEED_KAFKA: Final[Mapping[str, str | Sentence]] = {
     **dict.fromkeys(("render", "connectors", "recover", "reshard", "failover-check"), _NO_CONNECTOR),
     **dict.fromkeys(("--postgres-exporter", "--heartbeat-only"), "leave it out"),
     "--topic": "specify the consumer's event types with --type",
     "switch": "if a connector still reads this outbox, run switch with the connector's definition file",
-    "write-off": "to discard rejected rows, see outboxctl dead-letters outbox discard --help",
+    "write-off": sentence(
+        "to discard rejected rows, see {}", outboxctl("dead-letters outbox discard --help")
+    ),
     "tail": "use the destination's own tools to inspect its messages",
-    "replay": "to publish dead letters again, see outboxctl dead-letters outbox retry --help",
+    "replay": sentence(
+        "to publish dead letters again, see {}", outboxctl("dead-letters outbox retry --help")
+    ),
 }
 
 
@@ -199,7 +206,7 @@ class Destination(ABC):
     The default methods suit a destination that receives each event at least once and cannot be read back.
     """
 
-    unsupported: ClassVar[Mapping[str, str]] = NEED_KAFKA  # some or all of them
+    unsupported: ClassVar[Mapping[str, str | Sentence]] = NEED_KAFKA  # some or all of them
 
     def __init__(self, definition: Definition) -> None:
         self.definition = definition

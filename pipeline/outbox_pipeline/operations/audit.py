@@ -22,6 +22,7 @@ from outbox_connectors.errors import ExitCode, Failed, UsageError
 from outbox_connectors.findings import Finding
 from outbox_connectors.record import time_text
 from outbox_connectors.shared.text.formatting import count
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, spool
@@ -51,9 +52,10 @@ _LIMITS = (
     "confirmed and routed it, and duplicates are not detected. Rows that the relay has deleted are not "
     "counted"
 )
-_NOT_KEPT = (
+_NOT_KEPT = sentence(
     "outbox rows may have been deleted at that time (see outbox.rows). A lost event cannot be detected "
-    "without its row. To accept this risk, run outboxctl write-off"
+    "without its row. To accept this risk, run {}",
+    outboxctl("write-off"),
 )
 
 
@@ -169,9 +171,9 @@ def audit(
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
-    shape.require("outboxctl audit", "id")
+    shape.require(str(outboxctl("audit")), "id")
     if since is not None:
-        shape.require("outboxctl audit --since", "occurred_at")
+        shape.require(str(outboxctl("audit --since")), "occurred_at")
 
     if deliveries:  # an attempt interrupted by a table rewrite may have wrongly marked records as `earlier`
         deliveries.clear()
@@ -233,7 +235,7 @@ def _close_gaps(pipeline: Pipeline, checked: Sequence[Gap], decided: Sequence[Ga
         gap_table.close(pipeline.conn, definition, (gap for gap in decided if not gap.needs_repair), by)
     except _MAY_NOT_WRITE:
         return f"this session is not allowed to update table {definition.outbox.table}_gap"
-    return _NOT_KEPT if len(decided) < len(checked) else ""
+    return str(_NOT_KEPT if len(decided) < len(checked) else "")
 
 
 def _is_decided(pipeline: Pipeline, gap: Gap, comparison: Comparison, records: _Records) -> bool:
@@ -262,11 +264,11 @@ def _explain_waiting(pipeline: Pipeline) -> str:
     conn, definition = pipeline.conn, pipeline.definition
     reasons = []
     if not publisher.relay_runs(conn, definition):
-        reasons.append("No relay is running: start outboxctl relay")
+        reasons.append(f"No relay is running: start {outboxctl('relay')}")
     with suppress(psycopg.errors.InsufficientPrivilege):
         if blocked := dead_letters.count_blocked(conn, definition):
             reasons.append(f"Dead letters block {count(blocked, 'event')} until you retry or discard them")
-    return ". ".join(reasons) or "The relay is running: see its log and outboxctl status"
+    return ". ".join(reasons) or f"The relay is running: see its log and {outboxctl('status')}"
 
 
 def _read_report(pipeline: Pipeline, comparison: Comparison) -> AuditReport:
@@ -305,12 +307,14 @@ def _remember(pipeline: Pipeline, comparison: Comparison, report: AuditReport, *
     for group in unknown:
         if group.reason is ReasonCode.TOPIC_DELETED_WITHOUT_ROWS:
             report.unknown += group.unlisted
-            report.reasons += (f"{group.unlisted:,} unknown: {group.counted().why}. See outboxctl write-off",)
+            report.reasons += (
+                f"{group.unlisted:,} unknown: {group.counted().why}. See {outboxctl('write-off')}",
+            )
     if rowless:
         report.missing += rowless
         report.reasons += (
             f"{rowless:,} missing events cannot be recovered, because their outbox rows have been deleted. "
-            "See outboxctl write-off",
+            f"See {outboxctl('write-off')}",
         )
     if comparison.status.missing and not remembered:
         gap = Gap(EVENTS_MISSING, f"an audit found {comparison.status.missing:,} events missing")
@@ -485,13 +489,15 @@ def audit_confirms(
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
     live = relay_objects.read(conn, names)
     if not live.dead_letter:
-        raise Failed(f"outbox {shape.table} is not set up for a relay", remedy="run outboxctl apply")
+        raise Failed(f"outbox {shape.table} is not set up for a relay", remedy=f"run {outboxctl('apply')}")
     if other := publisher.find_other_relay(conn, definition):
         raise Failed(
             other, where=f"table {shape.table}", remedy="run the audit with that relay's definition file"
         )
     if deliveries and not (live.history and definition.keeps_history):
-        raise UsageError("--inbox needs the published rows, but the relay deletes them", remedy=KEEP_HISTORY)
+        raise UsageError(
+            "--inbox needs the published rows, but the relay deletes them", remedy=str(KEEP_HISTORY)
+        )
 
     limits = _LIMITS.format(
         title=definition.destination.title, holder=destination_of(definition).names().holder

@@ -15,7 +15,7 @@ from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, ReconciliationStatus
-from outbox_pipeline.reconciliation.status import CATCHING_UP
+from outbox_pipeline.reconciliation.status import Awaited
 from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.postgres import catalog
 
@@ -56,7 +56,7 @@ def catch_up(
 
     Waits up to `seconds` for the publisher and for open transactions. The comparison itself continues for as
     long as it makes progress. Returns the last status, even after a timeout or if rows cannot be compared.
-    Check its `waiting_for` and `unavailable` fields for those cases. May raise Unreachable.
+    Check its `awaited` and `unavailable` fields for those cases. May raise Unreachable.
     """
     deadline = time.monotonic() + seconds
     began: float | None = None  # the time of the first step, by the server's clock
@@ -67,14 +67,14 @@ def catch_up(
         step_seconds = min(STEP_SECONDS, seconds_left) if may_wait else STEP_SECONDS
         status = reconciler.step(step_seconds, wait=may_wait, send_heartbeat=send_heartbeat)
         began = began or status.at
-        if status.unavailable or not status.waiting_for or (status.compared_until or 0.0) >= began:
+        if status.unavailable or status.awaited is None or (status.compared_until or 0.0) >= began:
             return status
 
         on_progress(f"{status.delivered:,} events found on Kafka; waiting for {status.waiting_for}")
         advanced = (
             previous is None or status.position != previous.position or status.delivered != previous.delivered
         )
-        is_catching_up = status.waiting_for == CATCHING_UP and advanced
+        is_catching_up = status.awaited is Awaited.CATCHING_UP and advanced
         if deadline - time.monotonic() <= 1 and not is_catching_up:
             return status
         previous = status

@@ -15,11 +15,13 @@ import psycopg
 
 from outbox_connectors import checks
 from outbox_connectors.checks import Finding, Severity, value_rules
+from outbox_connectors.checks.codes import Trait, has_trait
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.connector.profile import known_losses, protected_overrides
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.findings import NextStep
+from outbox_connectors.findings import NextStep, worst
+from outbox_connectors.shared.text.shell import Command, Outboxctl, outboxctl
 from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED, ConnectClient
@@ -49,9 +51,9 @@ from outbox_pipeline.provision import (
 from outbox_pipeline.relay import maintenance_rights
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
-from outbox_pipeline.servers.plan import ChangeKind, ObjectPlan, Plan, State
+from outbox_pipeline.servers.plan import APPLY, ChangeKind, ObjectPlan, Plan, State
 from outbox_pipeline.servers.postgres import catalog, locks, server_major, shard_layout, slots
-from outbox_pipeline.servers.postgres.positions import APPLY, PositionCode
+from outbox_pipeline.servers.postgres.positions import PositionCode
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, for_standby
 from outbox_pipeline.servers.state import publisher
 
@@ -87,7 +89,7 @@ class Report:
 
     @property
     def severity(self) -> Severity:
-        return checks.worst(list(self.findings))
+        return worst(self.findings)
 
     @property
     def is_inconclusive(self) -> bool:
@@ -142,7 +144,11 @@ def _is_repeated(of_status: Finding, report: Report) -> bool:
 
 def _after_doctor(step: NextStep) -> NextStep:
     """Remove the advice to run `outboxctl doctor` from a step, because the user has just run it."""
-    others = [command for command in step.commands if command.split()[-1] != "doctor"]
+    others = [
+        command
+        for command in step.commands
+        if not (isinstance(command, Outboxctl) and command.name == "doctor")
+    ]
     return replace(step, commands=tuple(others))
 
 
@@ -217,7 +223,7 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
 
     if slot := slots.find_any(conn, definition):
         cause = f"slot {slot.name} exists: a connector publishes this outbox, so the relay does not start"
-        step = NextStep(publisher.with_kafka(definition, "run outboxctl switch --to relay"))
+        step = NextStep(publisher.with_kafka(definition, f"run {outboxctl('switch --to relay')}"))
         findings.append(Finding("slot_blocks_relay", Severity.CRITICAL, cause, step))
 
     unreachable = [
@@ -308,13 +314,10 @@ def _report(definition: Definition, findings: list[Finding], unreachable: list[s
 
 
 def _worst_first(findings: Sequence[Finding]) -> tuple[Finding, ...]:
-    order = list(Severity)
-    return tuple(
-        sorted(findings, key=lambda finding: (-order.index(finding.severity), finding.is_precaution))
-    )
+    return tuple(sorted(findings, key=lambda finding: (-finding.severity.rank, finding.is_precaution)))
 
 
-def _plan_findings(planned: ObjectPlan, repair: str = APPLY) -> Iterator[Finding]:
+def _plan_findings(planned: ObjectPlan, repair: Command = APPLY) -> Iterator[Finding]:
     """Yield an object's warnings and differences. A missing object is skipped if `status` reports it.
 
     `repair` is the command that carries out the plan. The current role's rights affect only the advice.
@@ -397,13 +400,14 @@ def _check_heartbeat_sender(
         else heartbeats.why_not(definition, client=client, only_ours=True)
     )
     cause = "no process sends the heartbeat: the slot of an idle outbox does not advance and WAL accumulates"
-    remedy = "run outboxctl watch (or watch --heartbeat-only) as a service"
+    remedy = f"run {outboxctl('watch')} (or watch --heartbeat-only) as a service"
     if reason:
-        cause += f"; outboxctl watch would not send it either: {reason}"
+        cause += f"; {outboxctl('watch')} would not send it either: {reason}"
         remedy = (
-            "run outboxctl doctor again when Kafka Connect is reachable"
+            f"run {outboxctl('doctor')} again when Kafka Connect is reachable"
             if client is None
-            else "run outboxctl plan. If apply did not create the connector, see docs/explanation/slots.md"
+            else f"run {outboxctl('plan')}. If apply did not create the connector, see "
+            "docs/explanation/slots.md"
         )
 
     yield Finding(
@@ -430,7 +434,7 @@ def _run_connector_checks(
     findings = [*checked.of_config]
     for finding in checked.of_database:
         # For an outbox, the plan and `status` report these, with steps that also publish the skipped events.
-        if not (definition.ownership.has_outbox and finding.code in connector_checks.SKIPPED_TABLE_CODES):
+        if not (definition.ownership.has_outbox and has_trait(finding, Trait.SKIPPED_TABLE)):
             findings.append(finding)
 
     return findings if database is None else _with_heartbeat_advice(findings, database, definition)

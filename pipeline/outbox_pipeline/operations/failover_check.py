@@ -18,6 +18,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Unreachable, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.transport import NotOffered
 from outbox_pipeline.servers import Connection, postgres
@@ -108,7 +109,7 @@ def _retries_on_standby(client: ConnectClient, connector: str) -> bool:
 def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) -> Iterator[Finding]:
     """Yield the risks that a promotion poses for one slot. No I/O."""
     if slot.live is None or slot.live.lost:
-        step = NextStep("repair that first", ("outboxctl status",))
+        step = NextStep("repair that first", (outboxctl("status"),))
         yield _no_go("slot_unusable", f"slot {slot.name} is missing or lost on the primary", step)
         return
     yield from _copy(standby, slot, slot.live)
@@ -153,7 +154,7 @@ def _copy(standby: FailoverServer, slot: FailoverSlot, live: Slot) -> Iterator[F
         problem = "is not a failover slot, so the standby keeps no copy"
         advice = (
             f"stop its reader, and send ALTER_REPLICATION_SLOT {slot.name} (FAILOVER true) on a replication "
-            "connection. If the definition sets postgres.failover, outboxctl apply does this for you"
+            f"connection. If the definition sets postgres.failover, {outboxctl('apply')} does this for you"
         )
     elif copy is None:
         problem = "has no copy on the standby"
@@ -192,7 +193,7 @@ def _not_awaited(primary: FailoverServer, standby: FailoverServer, name: str) ->
     advice = "stop the connector during the failover"
     if primary.major >= SYNCS_SLOTS and standby.primary_slot in primary.standbys:
         advice += f", or list {standby.primary_slot} in synchronized_standby_slots of the primary"
-    return cause, NextStep(advice, ("outboxctl connectors stop",))
+    return cause, NextStep(advice, (outboxctl("connectors stop"),))
 
 
 def _no_go(code: str, cause: str, step: NextStep) -> Finding:

@@ -10,6 +10,7 @@ import psycopg
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.clients.table_locks import TableBusy
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.handle import Pipeline, open_pipeline, silent
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import preflight, tables
@@ -79,8 +80,8 @@ def _refused(conn: Connection, definition: Definition, problem: str) -> Refused:
     return Refused(
         f"role {conn.info.user} cannot run the maintenance: {problem}",
         where=f"table {definition.outbox.table}",
-        remedy="run outboxctl watch as the table's owner, "
-        "or pass --no-maintenance and schedule outboxctl prune as the owner",
+        remedy=f"run {outboxctl('watch')} as the table's owner, or pass --no-maintenance and schedule "
+        f"{outboxctl('prune')} as the owner",
     )
 
 
@@ -109,7 +110,7 @@ def create_partitions(
         raise Refused(
             planned.why or "does not exist",
             where=f"table {outbox.table}",
-            remedy=planned.remedy or "run outboxctl apply",
+            remedy=planned.remedy or f"run {outboxctl('apply')}",
         )
     for warning in planned.warnings:
         on_progress(f"warning: {warning}")

@@ -12,6 +12,7 @@ from typing import Any
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_connectors.shared.text.formatting import count
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, older_rows, prune, replay, switch
 from outbox_pipeline.operations.audit import MAX_LISTED
@@ -106,7 +107,7 @@ def find_publishable(
         pipeline.on_progress(
             f"warning: {count(len(older), 'row')} up to position {older[-1].position} may be older than the "
             "connector, and will not be published. If consumers have received them in another way, run "
-            "outboxctl write-off. Otherwise, run outboxctl recover --include-unknown"
+            f"{outboxctl('write-off')}. Otherwise, run {outboxctl('recover --include-unknown')}"
         )
     held_back = set(older)
     return [row for row in rows if row not in held_back]
@@ -155,7 +156,7 @@ def prevent_overtaking(
         raise Refused(
             "must not run while rows are published to a compacted topic, or newer records may be overwritten",
             where=f"connector {pipeline.connector}",
-            remedy="stop or delete it in the service that runs it, then run outboxctl recover again",
+            remedy=f"stop or delete it in the service that runs it, then run {outboxctl('recover')} again",
         )
 
     pipeline.on_progress(
@@ -205,7 +206,8 @@ def publish(
     if held_back:
         on_progress(
             f"warning: {len(held_back):,} of them are not published, because their compacted topic may have "
-            "a newer record for the same key. Use outboxctl replay or outboxctl write-off for these rows"
+            f"a newer record for the same key. Use {outboxctl('replay')} or {outboxctl('write-off')} for "
+            "these rows"
         )
         rows = [row for row in rows if row.id not in held_back]
     if not rows:
@@ -365,7 +367,7 @@ def out_of_date() -> Refused:
     return Refused(
         "the losses have changed or been resolved since they were shown",
         where="write-off",
-        remedy="nothing was written off; run outboxctl status, and follow the step that it prints now",
+        remedy=f"nothing was written off; run {outboxctl('status')}, and follow the step that it prints now",
     )
 
 
@@ -442,7 +444,7 @@ def _refuse_while_recoverable(comparison: Comparison, reconciler: Reconciler) ->
         raise Refused(
             f"{count(missing, 'event is', 'events are')} known to be missing, and can still be published",
             where="write-off",
-            remedy="nothing was written off; run outboxctl recover first",
+            remedy=f"nothing was written off; run {outboxctl('recover')} first",
         )
 
 
@@ -450,7 +452,7 @@ def _refuse_without_table(pipeline: Pipeline, comparison: Comparison) -> None:
     """Raise Refused if the table of write-offs does not exist, and check the role's rights on it."""
     table = auxiliary_tables.name(pipeline.definition.outbox.table, "write_off")
     if "write_off" not in comparison.session().state.present:
-        remedy = "run outboxctl apply, or outboxctl relay --init if you use the relay"
+        remedy = f"run {outboxctl('apply')}, or {outboxctl('relay --init')} if you use the relay"
         raise Refused("does not exist, so no write-off can be stored", where=f"table {table}", remedy=remedy)
     preflight.check_table_rights(pipeline.conn, table.schema, {table.name: ("SELECT", "INSERT")})
 
@@ -460,5 +462,5 @@ def _refuse_others(ids: Collection[str], *, only_unknown: bool) -> None:
         raise Refused(
             f"is not {'unknown' if only_unknown else 'missing'}, so it cannot be written off",
             where=f"event {min(ids)}",
-            remedy="nothing was changed; outboxctl write-off --dry-run without --id lists the events",
+            remedy=f"nothing was changed; {outboxctl('write-off --dry-run')} without --id lists the events",
         )

@@ -29,6 +29,7 @@ from outbox_connectors.definition import Partitioning
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text.formatting import RunningTotal
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery
@@ -57,9 +58,10 @@ BATCH_PAGES = 128  # of 8 kB: a few thousand rows
 BATCH_PARTITIONS = 20  # empty partitions that are dropped under one lock of the outbox
 OLD_SNAPSHOT_SECONDS = 60.0  # an older snapshot causes a warning
 SETTLE_SECONDS = 2.0  # old rows are not in flight on a working pipeline, so a longer wait gains nothing
-EXPIRED_REMEDY: Final = (
-    "to delete such rows, set outbox.prune_expired: true; outboxctl doctor lists the topics in which "
-    "records can expire before their rows are pruned (retention.ms, retention.bytes)"
+EXPIRED_REMEDY: Final = sentence(
+    "to delete such rows, set outbox.prune_expired: true; {} lists the topics in which records can expire "
+    "before their rows are pruned (retention.ms, retention.bytes)",
+    outboxctl("doctor"),
 )
 
 
@@ -116,7 +118,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
     live = relay_objects.read(conn, run.names)
     relayed = publisher.read_evidence(conn, definition).rows_wait_for_relay
     # The age of a history row is measured from the time it was published.
-    shape.require("outboxctl prune", *(("id",) if relayed else ("id", "occurred_at")))
+    shape.require(str(outboxctl("prune")), *(("id",) if relayed else ("id", "occurred_at")))
     history = [run.names.history] if live.history else []
     wanted = dict.fromkeys((run.names.outbox, *history), ("SELECT", "DELETE"))
     preflight.check_table_rights(conn, run.names.schema, wanted)
@@ -176,7 +178,7 @@ def _remove_old_rows(run: _Run, old_tables: Sequence[_OldTable], undelivered: Po
         with Reconciler(definition) as reconciler:
             reconciler.note_pruned(deletable.numbers)
     if done.unverified and deletable.rows_have_moved():
-        done.stopped = "the table was rewritten after its rows were compared; run outboxctl prune again"
+        done.stopped = f"the table was rewritten after its rows were compared; run {outboxctl('prune')} again"
         pipeline.on_progress(f"stopped: {done.stopped}")
 
 
@@ -186,8 +188,8 @@ def _nothing_verified(done: PruneResult, where: str) -> Refused:
         problem = (
             f"{old}, but their records have expired, and the checkpoint is the only evidence of delivery"
         )
-        return Refused(problem, where=where, remedy=EXPIRED_REMEDY)
-    remedy = "run outboxctl audit to see why; outboxctl recover publishes any missing rows"
+        return Refused(problem, where=where, remedy=str(EXPIRED_REMEDY))
+    remedy = f"run {outboxctl('audit')} to see why; {outboxctl('recover')} publishes any missing rows"
     return Refused(f"{old}, and none of them is known to be delivered", where=where, remedy=remedy)
 
 
@@ -403,7 +405,9 @@ def _drop_empty_partitions(run: _Run) -> None:
     partitions = _read_partitions(run, run.names.outbox)
     sizes = {name: size for name, end, size in partitions if end and end <= run.before}
     if sizes and not live.ours:
-        run.pipeline.on_progress("warning: to drop old partitions, run outboxctl prune as the table's owner")
+        run.pipeline.on_progress(
+            f"warning: to drop old partitions, run {outboxctl('prune')} as the table's owner"
+        )
         return
 
     parent = run.names.qualified(run.names.outbox)

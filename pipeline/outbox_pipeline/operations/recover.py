@@ -32,6 +32,7 @@ from outbox_connectors.connector.ownership import why_no_heartbeat
 from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import provision
 from outbox_pipeline.connect import identity, offsets, registration, restart_guard
 from outbox_pipeline.connect.answers import ConnectorStatus, SourceOffset
@@ -85,9 +86,10 @@ PREVIEW_SECONDS = 10.0
 _UNFINISHED = Gap(RECOVERY_UNFINISHED, "a recovery was unfinished")
 _UNDECODABLE = "publication_missing"  # the verdict for a slot that is older than its publication
 _NOT_RESUMED = "not_resumed"  # the code of a gap
-_RESUMED = (
+_RESUMED = sentence(
     "delivery has resumed, and continues while all rows are compared. If you interrupt that comparison, "
-    "nothing is verified until you run outboxctl recover again"
+    "nothing is verified until you run {} again",
+    outboxctl("recover"),
 )
 _PUBLISH_STEP = "publish the rows that are missing"
 _AUDIT_STEP = "while delivery continues, compare all rows with the topics to verify that no event is missing"
@@ -220,8 +222,8 @@ def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
         raise Refused(
             "a relay publishes this outbox and keeps no published rows, so no events can be recovered",
             where=f"table {definition.outbox.table}",
-            remedy="to accept a loss, run outboxctl write-off. After a restore, "
-            "run outboxctl switch --to relay",
+            remedy=f"to accept a loss, run {outboxctl('write-off')}. After a restore, run "
+            f"{outboxctl('switch --to relay')}",
         )
     return RecoveryPlan(
         Publisher.RELAY, "a relay publishes this outbox", broken=False, steps=(_PUBLISH_STEP, _AUDIT_STEP)
@@ -373,7 +375,9 @@ def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
         return
 
     row_format.read(conn, definition)  # raises Refused if records cannot be built from the rows
-    position_column.require(conn, outbox_shape.read_planned(conn, definition.outbox), "outboxctl recover")
+    position_column.require(
+        conn, outbox_shape.read_planned(conn, definition.outbox), str(outboxctl("recover"))
+    )
     preflight.check_before_cutover(
         pipeline,
         rights,
@@ -496,7 +500,7 @@ def recover(
         if not relayed:
             _start(pipeline, recovery)
         if recovery.broken_shards:
-            pipeline.on_progress(_RESUMED)
+            pipeline.on_progress(str(_RESUMED))
         if recovery.broken_shards and not has_gap_table:
             # The gap table is created only now, so the first `_record_unread_slots` stored nothing. Until the
             # repair corrected it, an adopted connector might have captured that table.
@@ -625,7 +629,7 @@ def preview(
 
     resume_at = _find_resume_point(pipeline, include_unknown=include_unknown) if recovery.broken else None
     if resume_at:
-        pipeline.on_progress("a dry run skips the other rows; run outboxctl audit to compare all rows")
+        pipeline.on_progress(f"a dry run skips the other rows; run {outboxctl('audit')} to compare all rows")
 
     ids: list[EventId] = []
     for shard in definition.shards:

@@ -17,6 +17,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.shared.service import backoff
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import provision
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover
@@ -149,10 +150,13 @@ def instructions(definition: Definition) -> list[str]:
     lines = [
         f"next: start connector {name} without its stored offset, which no longer matches the slot",
         *(f"  {how}" for how in _WITHOUT_OFFSET),
-        "  configure it with the properties that outboxctl render prints",
+        f"  configure it with the properties that {outboxctl('render')} prints",
     ]
     if render_for_oldest(definition).get("snapshot.mode") not in MODES_WITHOUT_SNAPSHOT:
         lines.append(
             "  but set snapshot.mode=no_data, or the connector will publish every row of the outbox again"
         )
-    return [*lines, "then: once it is running, run outboxctl recover again to verify that nothing is missing"]
+    return [
+        *lines,
+        f"then: once it is running, run {outboxctl('recover')} again to verify that nothing is missing",
+    ]

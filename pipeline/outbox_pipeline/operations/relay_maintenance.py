@@ -32,13 +32,14 @@ from outbox_connectors.shared.clients.table_locks import TableBusy
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
 from outbox_connectors.shared.text.escaping import unwrap_lines
 from outbox_connectors.shared.text.formatting import count, duration
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.operations import delivery, maintenance, prune, relay_metrics
 from outbox_pipeline.operations.relay_backlog import BacklogReader
 from outbox_pipeline.operations.relay_metrics import STALE_SECONDS, MaintenanceReport
 from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
-from outbox_pipeline.reconciliation.status import PUBLISHER
+from outbox_pipeline.reconciliation.status import Awaited
 from outbox_pipeline.relay import maintenance_rights
 from outbox_pipeline.relay.health import MetricSource
 from outbox_pipeline.relay.other_databases import Monitor
@@ -89,17 +90,23 @@ def describe_problem(status: ReconciliationStatus, comparing_since: float) -> st
     if status.missing:
         ids = f" (such as {', '.join(status.missing_ids[:3])})" if status.missing_ids else ""
         missing = count(status.missing, "event is", "events are")
-        return f"{missing} missing from Kafka{ids}; run outboxctl recover to publish them again"
+        return f"{missing} missing from Kafka{ids}; run {outboxctl('recover')} to publish them again"
     if status.unknown:
-        return f"it is not known whether {count(status.unknown, 'event')} reached Kafka; run outboxctl status"
+        return (
+            f"it is not known whether {count(status.unknown, 'event')} reached Kafka; run "
+            f"{outboxctl('status')}"
+        )
     if status.unavailable:
         return f"published events are not verified: {status.unavailable}; {status.remedy}"
     if status.at - max(status.compared_until or 0.0, comparing_since) > STALE_SECONDS:
-        if status.waiting_for == PUBLISHER:  # the published rows are still compared
-            return f"a row has been unpublished for more than {duration(STALE_SECONDS)}; run outboxctl status"
+        if status.awaited is Awaited.PUBLISHER:  # the published rows are still compared
+            return (
+                f"a row has been unpublished for more than {duration(STALE_SECONDS)}; run "
+                f"{outboxctl('status')}"
+            )
         return (
             f"events have not been verified for more than {duration(STALE_SECONDS)}, because the check is "
-            f"waiting for {status.waiting_for or 'a server'}; run outboxctl status"
+            f"waiting for {status.waiting_for or 'a server'}; run {outboxctl('status')}"
         )
     return ""
 

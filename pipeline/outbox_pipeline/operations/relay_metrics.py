@@ -14,9 +14,8 @@ from outbox_connectors.shared.service.metrics import (
     MetricReading,
 )
 from outbox_pipeline.operations.relay_backlog import BacklogReading
-from outbox_pipeline.reconciliation.status import PUBLISHER, ReconciliationStatus
+from outbox_pipeline.reconciliation.status import Awaited, ReconciliationStatus
 from outbox_pipeline.watch.rules import declared
-from outbox_pipeline.watch.verdict import rank
 
 STALE_SECONDS: Final = 300.0  # a comparison that is further behind is reported
 SILENT_SECONDS: Final = 60.0  # a comparison that has given no result for this long is not current
@@ -50,7 +49,7 @@ def is_comparison_current(report: MaintenanceReport, backlog: BacklogReading | N
 
     # An unpublished row holds back `compared_until`, but later rows are still compared.
     has_other_alert = backlog and (backlog.dead_letters or backlog.oldest_seconds > STALLED_SECONDS)
-    if status.waiting_for == PUBLISHER and has_other_alert:
+    if status.awaited is Awaited.PUBLISHER and has_other_alert:
         return True
     return status.at - (status.compared_until or 0.0) <= STALE_SECONDS
 
@@ -89,5 +88,5 @@ def readings(
         problems["reconciliation_stale"] = not values["comparison_current"]
 
     for key, is_present in problems.items():
-        severity = rank(declared()[key].severity) if is_present else 0
+        severity = declared()[key].severity.rank if is_present else 0
         yield MetricReading("outbox_finding", severity, {"key": key})

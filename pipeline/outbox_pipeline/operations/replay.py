@@ -25,6 +25,7 @@ from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.record import Record, Row
 from outbox_connectors.shared.text.formatting import RunningTotal
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
@@ -106,7 +107,8 @@ def replay(
     record_format = row_format.read(conn, definition)
     if selection.since or selection.until:
         record_format.shape.require(
-            "outboxctl replay --since" if selection.since else "outboxctl replay --until", "occurred_at"
+            str(outboxctl("replay --since") if selection.since else outboxctl("replay --until")),
+            "occurred_at",
         )
 
     types = _check_and_read_types(conn, definition, names, selection)
@@ -150,7 +152,7 @@ def check_ids(pipeline: Pipeline, ids: Sequence[EventId]) -> None:
     preflight.check_table_rights(conn, names.schema, dict.fromkeys(tables, ("SELECT",)))
 
     shape = outbox_shape.read(conn, definition.outbox)
-    shape.require("outboxctl replay --id", "id")
+    shape.require(str(outboxctl("replay --id")), "id")
     unknown = [str(event_id) for event_id in dict.fromkeys(ids)]
     for table in tables:
         query = shape.statement("replay_find_unknown", table=names.qualified(table))
@@ -160,8 +162,8 @@ def check_ids(pipeline: Pipeline, ids: Sequence[EventId]) -> None:
         raise Failed(
             f"no published row was found for {some_of(unknown)}, so nothing was replayed",
             where=f"outbox {definition.outbox.table}",
-            remedy="check each id with outboxctl trace. The row may have been deleted, or the event may "
-            "not have been published yet",
+            remedy=f"check each id with {outboxctl('trace')}. The row may have been deleted, or the event "
+            "may not have been published yet",
         )
 
 

@@ -27,6 +27,7 @@ from outbox_connectors.definition_file import sections
 from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.service import backoff
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration, restart_guard
@@ -49,10 +50,10 @@ from outbox_pipeline.provision import (
 from outbox_pipeline.provision.debezium_connector import refuse_old_versions
 from outbox_pipeline.provision.pipeline import apply_slots_and_topics, refuse_blocked, steps
 from outbox_pipeline.servers import Connection, postgres
-from outbox_pipeline.servers.plan import State
+from outbox_pipeline.servers.plan import APPLY, State
 from outbox_pipeline.servers.postgres import catalog, lsn, shard_layout, slots
 from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
-from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, UNFINISHED_OFFSET
+from outbox_pipeline.servers.postgres.positions import RECOVER, UNFINISHED_OFFSET
 from outbox_pipeline.servers.postgres.shard_layout import ShardPhase
 from outbox_pipeline.servers.state import gap_table, publisher
 from outbox_pipeline.servers.state.publisher import Publisher
@@ -135,14 +136,14 @@ def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
         raise UsageError(f"cannot have {count} shards: {found[0]}", where=where, remedy=found[1])
     if publisher.read_current(conn, definition) is Publisher.RELAY:
         raise Refused(
-            "a relay publishes this outbox", where=where, remedy="run outboxctl switch --to cdc first"
+            "a relay publishes this outbox", where=where, remedy=f"run {outboxctl('switch --to cdc')} first"
         )
     refuse_old_versions(pipeline)
     switch.refuse_unfinished(pipeline)
     layout = shard_layout.read(conn, definition)
     active, retired = layout.counts(ShardPhase.ACTIVE), layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED)
     if not active:
-        raise Refused("there is no slot to reshard", where=where, remedy=APPLY)
+        raise Refused("there is no slot to reshard", where=where, remedy=str(APPLY))
     if len(active) > 1 or (retired and active != [count]):
         shard_layout.refuse_other(conn, wanted)
     live, prepared = definition.with_shards(active[0]), layout.having(ShardPhase.PREPARED)
@@ -164,7 +165,7 @@ def _check_old(live: Pipeline) -> None:
         found, name = recover.diagnose(shard), shard.definition.postgres.publication
         if found.broken or lost:
             cause = found.cause if found.broken else lost
-            raise Refused(f"the pipeline must be repaired first: {cause}", remedy=RECOVER)
+            raise Refused(f"the pipeline must be repaired first: {cause}", remedy=str(RECOVER))
         publication = catalog.read_publication(live.conn, name)
         if publication and (not publication.ours or publications.other_tables(publication, shard.definition)):
             raise Refused(
@@ -175,7 +176,7 @@ def _check_old(live: Pipeline) -> None:
     planned = [step.plan() for step in steps(live)]
     for one in planned:
         if one.kind in _CAPTURE_KINDS and one.state is not State.PRESENT:
-            remedy = "finish an interrupted switch, or see outboxctl plan"
+            remedy = f"finish an interrupted switch, or see {outboxctl('plan')}"
             raise Refused(one.why or f"is {one.state}", where=f"{one.kind} {one.name}", remedy=remedy)
     refuse_blocked(planned, Refused)
 

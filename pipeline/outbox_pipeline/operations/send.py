@@ -7,6 +7,7 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused, UsageError
 from outbox_connectors.record import WRITTEN, OutboxEvent
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import outbox
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.outbox_table import OutboxTable, parameters
@@ -52,7 +53,7 @@ def _read_mapping(pipeline: Pipeline, shape: OutboxShape, *, own_id: bool) -> Ou
         given = column["name"] in fields.values() or column["default"] is not None or column["identity"]
         if column["not_null"] and not given:
             raise Refused(
-                f"column {column['name']} has no default, and outboxctl send has no value for it",
+                f"column {column['name']} has no default, and {outboxctl('send')} has no value for it",
                 where=f"table {shape.table}",
                 remedy="add a default to the column, or use outbox.add with OutboxTable.constants",
             )
@@ -64,7 +65,7 @@ def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -
     if isinstance(error, psycopg.errors.UniqueViolation):
         return Failed(f"an event with id {event.id} exists already", where=place, remedy="leave out --id")
 
-    set_up = "run outboxctl apply, or outboxctl relay --init if you use the relay"
+    set_up = f"run {outboxctl('apply')}, or {outboxctl('relay --init')} if you use the relay"
     return postgres.failure(
         error,
         place,

@@ -33,6 +33,7 @@ from psycopg import sql
 
 from outbox_connectors.errors import Failed, Refused
 from outbox_connectors.shared.service import backoff
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
@@ -176,7 +177,7 @@ def check_to_relay(pipeline: Pipeline) -> None:
         raise Refused(
             "the application may delete rows, and a relay cannot publish deleted rows",
             where=f"table {definition.outbox.table}",
-            remedy=f"nothing was changed; {delete_trigger.OPT_IN} and run outboxctl apply",
+            remedy=f"nothing was changed; {delete_trigger.OPT_IN} and run {outboxctl('apply')}",
         )
 
 
@@ -219,7 +220,7 @@ def check_relay(pipeline: Pipeline) -> None:
     cutover.refuse_operator(definition)
     shard_layout.refuse_other(conn, definition)
     tables.refuse_referenced(conn, definition.outbox.table)
-    found, remedy = publisher.read_relay_settings(conn, names), "run outboxctl relay --init"
+    found, remedy = publisher.read_relay_settings(conn, names), f"run {outboxctl('relay --init')}"
     if found is None:
         raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=remedy)
     if found[0] != definition.pipeline:
@@ -238,7 +239,7 @@ def refuse_unfinished(pipeline: Pipeline) -> None:
         raise Refused(
             "a switch to the connector was interrupted",
             where=f"table {pipeline.definition.outbox.table}",
-            remedy="run outboxctl switch --to cdc again, or --to relay if the slot is gone",
+            remedy=f"run {outboxctl('switch --to cdc')} again, or --to relay if the slot is gone",
         )
 
 
@@ -377,10 +378,11 @@ def _refuse_possibly_delivered(pipeline: Pipeline, batches: Iterator[list[Outbox
         shape = outbox_shape.read(pipeline.conn, pipeline.definition.outbox)
         raise Refused(
             f"{len(positions):,} rows (column {shape.columns['position']}: {positions[0]} to "
-            f"{positions[-1]}) are in no topic, but may have been delivered; see outboxctl audit for details",
+            f"{positions[-1]}) are in no topic, but may have been delivered; see {outboxctl('audit')} for "
+            "details",
             where=f"table {shape.table}",
-            remedy="run the command again with --delivered-until N, where N is the position of the last "
-            "row that your consumers have received; publish any later rows with outboxctl replay first",
+            remedy="run the command again with --delivered-until N, where N is the position of the last row "
+            f"that your consumers have received; publish any later rows with {outboxctl('replay')} first",
         )
 
 
@@ -435,7 +437,7 @@ def move_to_cdc(pipeline: Pipeline) -> int:
             raise Refused(
                 "the slot was lost during a switch",
                 where=f"slot {lost[0]}",
-                remedy="run outboxctl switch --to relay, then --to cdc again",
+                remedy=f"run {outboxctl('switch --to relay')}, then --to cdc again",
             )
         published_rows = _relay_remaining(pipeline, until)
         _start_connector(pipeline)
@@ -462,7 +464,7 @@ def _keep_connector(pipeline: Pipeline) -> int:
             raise Refused(
                 "an earlier switch to the relay was interrupted",
                 where=f"connector {name}",
-                remedy="finish it: run outboxctl switch --to relay, then --to cdc",
+                remedy=f"finish it: run {outboxctl('switch --to relay')}, then --to cdc",
             )
     for name in stopped:
         client.resume(name)
@@ -559,7 +561,8 @@ def _refuse_waiting_rows(pipeline: Pipeline, count: LiteralString, **values: int
     if waiting:
         raise Refused(
             f"{waiting} rows are blocked by dead letters, and the connector would never publish them",
-            remedy="retry or discard the dead letters (outboxctl dead-letters outbox), then switch again",
+            remedy=f"retry or discard the dead letters ({outboxctl('dead-letters outbox')}), then switch "
+            "again",
         )
 
 

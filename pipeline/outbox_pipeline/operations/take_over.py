@@ -18,6 +18,7 @@ from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.errors import Failed, Refused, UsageError
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
@@ -62,10 +63,10 @@ def plan(pipeline: Pipeline, condition: str) -> RowCounts | None:
         raise Refused(
             "--published is for a table that your own poller publishes (outbox.columns), without a connector",
             where=where,
-            remedy="run outboxctl switch --to relay",
+            remedy=f"run {outboxctl('switch --to relay')}",
         )
     if not relay_objects.read(conn, relay_names(definition)).index_valid:
-        raise Failed("is not set up for a relay", where=where, remedy="run outboxctl relay --init")
+        raise Failed("is not set up for a relay", where=where, remedy=f"run {outboxctl('relay --init')}")
     tables.refuse_referenced(conn, shape.table)
     wide_publications.refuse_new_tables(conn, shape.table, "legacy")
     found = _count(conn, shape, condition, LAST_POSITION)

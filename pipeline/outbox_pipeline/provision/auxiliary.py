@@ -19,6 +19,7 @@ from psycopg import sql
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.shared.clients.table_upgrades import AddedColumn
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import monitoring, tables
@@ -310,8 +311,8 @@ def plan_checkpoint(conn: Connection, definition: Definition) -> ObjectPlan:
             needed.append((change, origin.record_statement(definition)))
         else:
             warnings.append(
-                "copies of this database cannot be detected, because its identity is not recorded; "
-                f"run outboxctl apply as the owner of {auxiliary_tables.name(outbox, CHECKPOINT)}"
+                "copies of this database cannot be detected, because its identity is not recorded; run "
+                f"{outboxctl('apply')} as the owner of {auxiliary_tables.name(outbox, CHECKPOINT)}"
             )
 
     is_final_step = not definition.ownership.our_connector  # see `pipeline.final_steps`

@@ -16,6 +16,7 @@ from dataclasses import replace
 from psycopg import sql
 
 from outbox_connectors.errors import AccessDenied, Failed
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.connect.transport import ReadOnlyConnect
@@ -98,6 +99,6 @@ def restart(shard: Pipeline) -> None:
             f"role {shard.definition.postgres.connector.user} has a new password, but Kafka Connect refuses "
             "to restart the task, which still uses the old password",
             where=f"connector {shard.connector}",
-            remedy="give the connector that password and restart it, then run outboxctl apply again",
+            remedy=f"give the connector that password and restart it, then run {outboxctl('apply')} again",
         ) from error
     shard.on_progress(f"connector {shard.connector}: restarted, so that it uses the new password")

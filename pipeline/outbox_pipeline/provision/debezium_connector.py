@@ -29,7 +29,7 @@ from outbox_connectors.definition import Definition, ManagedBy
 from outbox_connectors.errors import Failed, OutboxError, Unreachable
 from outbox_connectors.findings import Finding
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.connect import offsets, restart_guard
 from outbox_pipeline.connect.client import (
     DELETED_BY_ANOTHER,
@@ -50,15 +50,16 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import external_connector
 from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.kafka import open_administrator
-from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
+from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.postgres.positions import never_started
 
 KIND = external_connector.KIND
 ABSENT = "absent"
 
-COMMIT_RESOURCE = (
-    "give the Kubernetes operator the output of outboxctl render --format kafkaconnector, "
-    "then run outboxctl apply again"
+COMMIT_RESOURCE = sentence(
+    "give the Kubernetes operator the output of {}, then run {} again",
+    outboxctl("render --format kafkaconnector"),
+    outboxctl("apply"),
 )
 
 HALTED = ("PAUSED", "STOPPED")
@@ -86,7 +87,7 @@ def plan(
         return ObjectPlan(KIND, name, State.MISSING, statement=statement)
 
     changes = tuple(_changes(live, wanted))
-    source_changes = [change for change in changes if change.field in _IDENTITY]
+    source_changes = [change for change in changes if change.subject in _IDENTITY]
     if source_changes:
         first = source_changes[0]
         return blocked(
@@ -103,8 +104,8 @@ def plan(
             KIND,
             name,
             f"is {status.state} at a user's request",
-            shell.command("outboxctl connectors resume {}", name),
-            changes=(*changes, FieldChange("state", status.state, "RUNNING")),
+            str(outboxctl("connectors resume {}", name)),
+            changes=(*changes, FieldChange("state", status.state, "RUNNING", ChangeKind.CONNECTOR_STATE)),
         )
 
     if status is not None and status.failed:
@@ -117,13 +118,15 @@ def plan(
 def halted(planned: ObjectPlan) -> bool:
     """Return whether `planned` describes a connector that somebody has paused or stopped."""
     return planned.kind == KIND and any(
-        change.field == "state" and change.have in HALTED for change in planned.changes
+        change.kind is ChangeKind.CONNECTOR_STATE and change.have in HALTED for change in planned.changes
     )
 
 
 def differs_in_database(planned: ObjectPlan) -> bool:
     """Return whether the connector's source differs only in the database name."""
-    return {change.field for change in planned.changes if change.field in _IDENTITY} == {"database.dbname"}
+    return {change.subject for change in planned.changes if change.subject in _IDENTITY} == {
+        "database.dbname"
+    }
 
 
 def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
@@ -162,7 +165,7 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
             planned = replace(planned, warnings=_check_acls(definition))
 
     if is_left_to_operator(definition) and planned.state is not State.PRESENT:
-        return replace(planned, remedy=COMMIT_RESOURCE)
+        return replace(planned, remedy=str(COMMIT_RESOURCE))
     if planned.state is State.DIFFERENT and live is not None and status is not None and is_working(status):
         return _block_if_foreign(planned, foreign(live, wanted, definition))
     return planned
@@ -212,7 +215,7 @@ def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
         state=State.BLOCKED,
         why=f"works, but was not created from this definition: changing {keys[0]}{others} would change "
         "its source or its records",
-        remedy=f"compare: {shell.command('outboxctl connectors register {} --dry-run', planned.name)}; "
+        remedy=f"compare: {outboxctl('connectors register {} --dry-run', planned.name)}; "
         "to replace the configuration, use --accept-change instead of --dry-run (the old one is saved)",
         guarded=True,
     )
@@ -282,7 +285,7 @@ def _read_positions_before_update(pipeline: Pipeline) -> offsets.Positions:
         return pipeline.read_positions(live)
     except (Failed, Unreachable) as error:
         changes = _changes(live, fetch_wanted_config(pipeline))
-        if not any(change.field.startswith(_KAFKA_CLIENTS) for change in changes):
+        if not any(change.subject.startswith(_KAFKA_CLIENTS) for change in changes):
             raise
         pipeline.on_progress(
             f"warning: connector {pipeline.connector}: only its slot is checked before the update, because "
@@ -343,7 +346,7 @@ def refuse_undone(pipeline: Pipeline, wanted: Mapping[str, str]) -> dict[str, st
     name = pipeline.connector
     live = pipeline.client.config(name)
     if live is None:
-        raise Failed(DELETED_BY_ANOTHER, where=f"connector {name}", remedy=OWNED_BY_ANOTHER)
+        raise Failed(DELETED_BY_ANOTHER, where=f"connector {name}", remedy=str(OWNED_BY_ANOTHER))
 
     changes = _changes(live, wanted)
     if changes:
@@ -353,7 +356,7 @@ def refuse_undone(pipeline: Pipeline, wanted: Mapping[str, str]) -> dict[str, st
             "its configuration was replaced by another client after apply: "
             f"{first.field} is {first.have}, expected {first.want}{more}",
             where=f"connector {name}",
-            remedy=OWNED_BY_ANOTHER,
+            remedy=str(OWNED_BY_ANOTHER),
         )
     return live
 
@@ -367,7 +370,7 @@ def _changes(live: Mapping[str, str], wanted: Mapping[str, str]) -> tuple[FieldC
     for difference in differences(live, wanted):
         have = ABSENT if difference.have is None else difference.have
         want = ABSENT if difference.want is None else difference.want
-        changes.append(FieldChange(difference.field, have, want))
+        changes.append(FieldChange.of_property(difference.field, have, want))
     return tuple(changes)
 
 
@@ -387,7 +390,7 @@ def refuse_wrong_password(definition: Definition, complaints: Sequence[FieldErro
                 where=f"connector {definition.connect.connector}",
                 remedy="set postgres.connector.role_password to the workers' password (apply sets it on the "
                 "role if it runs as a superuser), or give the workers the role's password. Then run "
-                + shell.command("outboxctl {} apply", definition.selected_by),
+                + str(outboxctl("apply").with_options(definition.selected_by)),
             )
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, Failed
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.connect.registration import is_working
@@ -66,7 +67,7 @@ def check_login(pipeline: Pipeline, done: Plan) -> None:
             f"role {pipeline.definition.postgres.connector.user} has a new password, but outboxctl cannot "
             "check that Kafka Connect can log in with it",
             where=where,
-            remedy="give the connector that password and restart it, then run outboxctl apply again",
+            remedy=f"give the connector that password and restart it, then run {outboxctl('apply')} again",
         ) from error
 
     debezium_connector.refuse_wrong_password(shard.definition, complaints)
@@ -75,7 +76,7 @@ def check_login(pipeline: Pipeline, done: Plan) -> None:
             raise Failed(
                 f"Kafka Connect cannot log in, so the task fails when it next connects: {complaint.message}",
                 where=where,
-                remedy="fix the cause, then run outboxctl apply again",
+                remedy=f"fix the cause, then run {outboxctl('apply')} again",
             )
 
 
@@ -184,7 +185,7 @@ def _refuse_failed(status: ConnectorStatus | None, shard: Pipeline) -> None:
         raise Failed(
             f"FAILED: {status.trace_line}",
             where=f"connector {shard.connector}",
-            remedy="fix the cause, then run outboxctl apply again",
+            remedy=f"fix the cause, then run {outboxctl('apply')} again",
         )
 
 
@@ -207,5 +208,5 @@ def _not_steady(
     return Failed(
         f"was not running steadily after {seconds:.0f} s: {state}, slot {shard.slot} {use}",
         where=f"connector {shard.connector}",
-        remedy="see the log of the Connect worker; outboxctl doctor checks for known problems",
+        remedy=f"see the log of the Connect worker; {outboxctl('doctor')} checks for known problems",
     )

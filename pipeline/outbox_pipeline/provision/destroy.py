@@ -19,7 +19,7 @@ from outbox_connectors.connector.versions import CHANGES_OFFSETS
 from outbox_connectors.definition import DESTINATIONS, Definition, TableName
 from outbox_connectors.errors import OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.kafka import event_topics
@@ -267,7 +267,7 @@ def _unless_skipped(
         try:
             return step.plan()
         except Unreachable as error:
-            without = shell.command("outboxctl destroy --skip {}", system)
+            without = outboxctl("destroy --skip {}", system)
             remedy = f"{error.remedy}; if the server no longer exists, run: {without}"
             raise Unreachable(error.problem, where=error.where, remedy=remedy) from error
 

@@ -16,6 +16,7 @@ from outbox_connectors.connector.harmless_values import shown_config
 from outbox_connectors.connector.versions import ASSUMED
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.database_checks import captured_table
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.servers import postgres
@@ -50,7 +51,8 @@ def compare(shard: Pipeline) -> ObjectPlan:
         State.MISSING,
         statement=json.dumps(shown_config(config(shard)), indent=2),
         why=f"does not read slot {shard.slot}, and a slot without a reader keeps all WAL",
-        remedy="start the connector in its service, with the configuration that outboxctl render prints",
+        remedy=f"start the connector in its service, with the configuration that {outboxctl('render')} "
+        "prints",
     )
 
 
@@ -91,7 +93,7 @@ def findings(shard: Pipeline) -> Iterator[Finding]:
         "connector_external",
         Severity.OK,
         f"connector {shard.connector} is managed externally: {_NOT_CHECKED}, so they were not checked",
-        NextStep("compare its configuration with the output of this command", ("outboxctl render",)),
+        NextStep("compare its configuration with the output of this command", (outboxctl("render"),)),
     )
 
 

@@ -16,6 +16,7 @@ from psycopg import sql
 from outbox_connectors.checks import Finding, Severity
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import FindingKind, NextStep
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, on_one_line, text_of
@@ -82,6 +83,10 @@ def findings(live: LiveMessageRights, provider: Provider = OWN_SERVER) -> Iterat
         return
 
     owner = "the owner of the function" + " (a superuser)" * provider.has_superuser
-    step = NextStep(f"as {owner}, set postgres.restrict_messages: true and run outboxctl apply; {AFFECTED}")
+    step = NextStep(
+        sentence(
+            "as {}, set postgres.restrict_messages: true and run {}; {}", owner, outboxctl("apply"), AFFECTED
+        )
+    )
     source = "measured on Debezium 3.7.0.Final"
     yield Finding("messages_public", Severity.WARNING, cause, step, source, kind=FindingKind.EXPOSES)

@@ -18,6 +18,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import roles, tables
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import (
+    ChangeKind,
     FieldChange,
     ObjectPlan,
     State,
@@ -87,7 +88,9 @@ def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan
 
     if not ddl:
         return ObjectPlan(roles.KIND, name, State.PRESENT)
-    changes = (FieldChange("password", "another" if stored else "none", "watch.role_password"),)
+    changes = (
+        FieldChange("password", "another" if stored else "none", "watch.role_password", ChangeKind.PASSWORD),
+    )
     planned = ObjectPlan(roles.KIND, name, State.MISSING, statement=shown.strip(), sql=tuple(ddl))
     return replace(planned, state=State.DIFFERENT, changes=changes) if live.exists else planned
 

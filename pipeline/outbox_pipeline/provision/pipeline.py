@@ -16,6 +16,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.service import background_thread, backoff
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import identity
 from outbox_pipeline.database_checks import server
@@ -54,7 +55,9 @@ from outbox_pipeline.servers.state import origin, publisher
 _OUTSIDE_POSTGRES = (event_topics.KIND, debezium_connector.KIND)
 _SPREAD_SECONDS = 10.0  # for a change to reach every broker or worker
 _CONTINUE = "run this command again to continue"
-_ASK_A_DBA = "run with a role that has the privilege, or let a DBA run the output of outboxctl plan --sql"
+_ASK_A_DBA = sentence(
+    "run with a role that has the privilege, or let a DBA run the output of {}", outboxctl("plan --sql")
+)
 
 
 def steps(pipeline: Pipeline, *, add_partitions: bool = False) -> Iterator[ProvisioningStep]:
@@ -250,8 +253,8 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     needs_sender = pipeline.definition.watch.heartbeat_interval is not None
     if needs_sender and not slots.has_heartbeat_sender(pipeline.conn):
         warnings.append(
-            "no process sends the heartbeat, so an idle slot does not advance: run outboxctl watch as a "
-            "service. If apply did not create the connector, see docs/explanation/slots.md first: by "
+            f"no process sends the heartbeat, so an idle slot does not advance: run {outboxctl('watch')} as "
+            "a service. If apply did not create the connector, see docs/explanation/slots.md first: by "
             "default, the watch only observes such a connector"
         )
     return Plan(_with_warnings(objects, first_slot, warnings))
@@ -538,7 +541,7 @@ def _apply_step(step: ProvisioningStep, pipeline: Pipeline) -> ObjectPlan:
     except psycopg.Error as error:
         # Another client may have created it at the same moment. A session that has ended cannot check that.
         if postgres.is_lost(error) or step.plan().state is not State.PRESENT:
-            raise postgres.failure(error, title, if_denied=_ASK_A_DBA, remedy=_CONTINUE) from error
+            raise postgres.failure(error, title, if_denied=str(_ASK_A_DBA), remedy=_CONTINUE) from error
 
     after = plan_after_change(step, _SPREAD_SECONDS if step.kind in _OUTSIDE_POSTGRES else 0.0)
     if after.state is not State.PRESENT:

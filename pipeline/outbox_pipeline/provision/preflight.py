@@ -17,6 +17,7 @@ from psycopg import sql
 
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
 from outbox_connectors.errors import AccessDenied, OutboxError, Refused
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision.tables import identifier
@@ -172,8 +173,8 @@ def check_event_topics(
         raise Refused(
             f"topic {missing[0]} does not exist, and the broker does not create it for this user",
             where=str(admin.servers),
-            remedy="make sure that kafka.aggregates lists its aggregate type, and run outboxctl apply "
-            "(for a relay, outboxctl relay --init)",
+            remedy=f"make sure that kafka.aggregates lists its aggregate type, and run {outboxctl('apply')} "
+            f"(for a relay, {outboxctl('relay --init')})",
         )
 
     for name, operations in allowed.items():

@@ -15,6 +15,7 @@ from psycopg import sql
 
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.tables import Change, identifier, plan_changes
 from outbox_pipeline.servers.plan import (
@@ -165,14 +166,14 @@ def _missed_rows_warnings(
         yield (
             f"PostgreSQL {major} cannot decode {rows}. {period}. Slot {definition.postgres.slot} is older "
             f"than the publication and has reached {lsn.shown(slot.confirmed_lsn)}. If the connector stops "
-            f"with 'publication does not exist', skip the rows with these commands: "
-            f"{steps_past_publication(definition, slot)}  # "
-            "then run outboxctl recover to publish the skipped rows"
+            "with 'publication does not exist', skip the rows with these commands: "
+            f"{steps_past_publication(definition, slot)}  # then run {outboxctl('recover')} to publish the "
+            "skipped rows"
         )
     else:
         yield (
             f"slot {definition.postgres.slot} skips, without any error, {rows}. {period}. To publish the "
-            "skipped rows, run outboxctl recover"
+            f"skipped rows, run {outboxctl('recover')}"
         )
 
 

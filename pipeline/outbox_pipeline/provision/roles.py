@@ -19,9 +19,11 @@ from psycopg import sql
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import (
+    ChangeKind,
     FieldChange,
     ObjectPlan,
     State,
@@ -138,7 +140,9 @@ def plan_role(
     # The plan's text is made first, so that it does not contain the password's verifier.
     shown = text_of(to_execute)
     if stored is not None and login.role_password and scram_matches(login.role_password, stored) is not True:
-        changes.append(FieldChange("password", "another" if stored else "none", "role_password"))
+        changes.append(
+            FieldChange("password", "another" if stored else "none", "role_password", ChangeKind.PASSWORD)
+        )
         statement, note = new_password(role, login.role_password, rights)
         to_execute.append(statement)
         shown += note
@@ -167,7 +171,7 @@ def plan_role(
 
 def replaces_password(planned: ObjectPlan) -> bool:
     """Return whether the plan for a role replaces its password."""
-    return any(change.field == "password" for change in planned.changes)
+    return any(change.kind is ChangeKind.PASSWORD for change in planned.changes)
 
 
 def new_password(role: sql.Identifier, password: Secret, rights: Rights) -> tuple[sql.Composed, str]:
@@ -257,7 +261,7 @@ def plan_writer_grants(writer: str, conn: Connection, definition: Definition) ->
         return blocked(
             GRANTS,
             writer,
-            "does not exist, and outboxctl apply does not create application roles",
+            f"does not exist, and {outboxctl('apply')} does not create application roles",
             f"run CREATE ROLE {quoted(writer)} LOGIN, or remove the role from outbox.writers",
         )
     return _plan_grants(conn, definition, writer, live, "INSERT")

@@ -24,6 +24,7 @@ from outbox_connectors import record
 from outbox_connectors.definition import Definition, Outbox, Partitioning, Payload, RowPolicy, TableName
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import header_columns
 from outbox_pipeline.servers import Connection
@@ -49,8 +50,9 @@ KIND = "table"
 TRIGGER = "keep_copy_rows_apart"
 DAYS_AHEAD = 8  # partitions are created for a week in advance, and for one spare day
 
-_OTHER_TABLE = (
-    "choose another outbox.table, or describe this one with outboxctl adopt (--table if it has no connector)"
+_OTHER_TABLE = sentence(
+    "choose another outbox.table, or describe this one with {} (--table if it has no connector)",
+    outboxctl("adopt"),
 )
 _ADDED_CHECKS = (  # name, statement, column, limit
     ("aggregate_type_fits_a_topic", "add_topic_check", "aggregate_type", record.MAX_AGGREGATE_TYPE),
@@ -154,7 +156,7 @@ def plan(
 
     warnings = tuple(
         f"rows dated {day} are in {outbox.table.name}_default, so no partition can be created for that day: "
-        "run outboxctl watch with maintenance enabled, or run outboxctl prune every day"
+        f"run {outboxctl('watch')} with maintenance enabled, or run {outboxctl('prune')} every day"
         for day in sorted(taken)
     )
     return replace(plan_changes(KIND, str(outbox.table), live, rights, safe), warnings=warnings)
@@ -293,7 +295,7 @@ def alter_script(table: TableName, changes: str) -> str:
 
 def _remedy(differences: Sequence[_Difference], outbox: Outbox) -> str:
     if len(differences) > 3:
-        return _OTHER_TABLE
+        return str(_OTHER_TABLE)
     if advice := [difference.advice for difference in differences if difference.advice]:
         return "; ".join(dict.fromkeys(advice))
     changes = (f"ALTER TABLE {_name(outbox)} {difference.action}" for difference in differences)

@@ -15,11 +15,9 @@ from typing import Final
 from outbox_pipeline.reconciliation.expiry import PartitionProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import (
-    CATCHING_UP,
     ONCE_DELIVERED,
-    OPEN_TRANSACTION,
-    PUBLISHER,
     UNRESOLVED,
+    Awaited,
     Outcome,
     OutcomeCount,
     ReasonCode,
@@ -560,20 +558,20 @@ class Checkpoint:
             position=self.decided,
             compared_until=self.compared_until,
             at=at,
-            waiting_for=self.waiting_for,
+            awaited=self.awaited,
         )
 
     @property
-    def waiting_for(self) -> str:
-        """A description of what the oldest undecided row is waiting for, or an empty string."""
+    def awaited(self) -> Awaited | None:
+        """What the oldest undecided row is waiting for, if there is one."""
         target = self.target
         if target is None:
-            return OPEN_TRANSACTION if self.marks else CATCHING_UP
+            return Awaited.OPEN_TRANSACTION if self.marks else Awaited.CATCHING_UP
         if self.position < target.position:
-            return CATCHING_UP
+            return Awaited.CATCHING_UP
         if self.in_flight and not all(self.has_read(name, target) for name in self.topics):
-            return CATCHING_UP
+            return Awaited.CATCHING_UP
 
         if self.marks[-1].lsn is None and (not self.in_flight or self.marks[-2].lsn is None):
-            return OPEN_TRANSACTION
-        return PUBLISHER if self.in_flight else ""
+            return Awaited.OPEN_TRANSACTION
+        return Awaited.PUBLISHER if self.in_flight else None

@@ -29,6 +29,7 @@ from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration
+from outbox_connectors.shared.text.shell import Command
 from outbox_pipeline.servers import postgres, time_limits
 from outbox_pipeline.servers.kafka import (
     TO_THE_END,
@@ -268,7 +269,7 @@ def _step(hanging: Collection[OverdueTransaction], servers: str) -> NextStep:
     return NextStep(advice, (*saves, *aborts, RECOVER))
 
 
-def _save_command(transaction: OverdueTransaction, servers: str) -> str:
+def _save_command(transaction: OverdueTransaction, servers: str) -> Command:
     """Return the command that appends the blocked records to a file.
 
     The console consumer exits 0 after an error, so grep makes the command fail if no record was read.
@@ -287,7 +288,7 @@ def _save_command(transaction: OverdueTransaction, servers: str) -> str:
     )
 
 
-def _abort_command(transaction: OverdueTransaction, servers: str) -> str:
+def _abort_command(transaction: OverdueTransaction, servers: str) -> Command:
     """Return a command that aborts the hanging transactions before the partition's current end offset.
 
     A partition can have one hanging transaction per producer, and only kafka-transactions.sh can list them.

@@ -24,6 +24,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import Refused
+from outbox_connectors.shared.text.shell import Command, outboxctl, sentence
 from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation import doubt, kept_rows, stored_form
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, OutcomeGroup
@@ -37,13 +38,13 @@ from outbox_pipeline.reconciliation.rows import (
     read_state,
     unreadable,
 )
-from outbox_pipeline.reconciliation.status import PUBLISHER, OutboxRow, Outcome, ReconciliationStatus
+from outbox_pipeline.reconciliation.status import Awaited, OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
+from outbox_pipeline.servers.plan import APPLY
 from outbox_pipeline.servers.postgres import auxiliary_tables, delete_trigger, position_column
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
-from outbox_pipeline.servers.postgres.positions import APPLY
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.servers.postgres.step_sql import with_one_lock
 from outbox_pipeline.servers.state.format_number import UnknownFormat
@@ -55,8 +56,10 @@ NOTED_SECONDS: Final = 600.0  # how long a process keeps reporting that it has s
 ROWS_SECONDS: Final = 30.0  # between two checks of whether the missing events still have rows
 ROWS_SHARE: Final = 0.01  # the largest fraction of time to spend on these checks
 IDLE_SECONDS: Final = 60.0  # between two checks of the partitions that have no new records
-KEEP_HISTORY: Final = f"{delete_trigger.OPT_IN}, run outboxctl relay --init, and restart the relay"
-_AUDIT: Final = "use outboxctl audit to verify delivery"
+KEEP_HISTORY: Final = sentence(
+    "{}, run {}, and restart the relay", delete_trigger.OPT_IN, outboxctl("relay --init")
+)
+_AUDIT: Final = sentence("use {} to verify delivery", outboxctl("audit"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +68,7 @@ class Blocker:
 
     cause: str
     remedy: str
-    repair: tuple[str, ...] = ()
+    repair: tuple[Command, ...] = ()
     denied: bool = False  # the role lacks a privilege
 
 
@@ -101,7 +104,7 @@ def blocker_of(
     """
     table = definition.outbox.table
     if "" not in state.present:  # the outbox itself has no suffix
-        return Blocker(f"table {table} does not exist", "run outboxctl plan to see what is missing")
+        return Blocker(f"table {table} does not exist", f"run {outboxctl('plan')} to see what is missing")
     if state.standby:
         why = "the server is a standby and cannot see the primary's open transactions"
         return Blocker(why, "connect to the primary")
@@ -122,9 +125,9 @@ def blocker_of(
         return Blocker(why, "set the sequence's CACHE to 1", (repair,))
     if state.sequence is None:
         why = f"table {table} has no sequence-generated column that records the insertion order"
-        remedy = f"set outbox.add_position: true and run outboxctl apply; {rewrite}"
+        remedy = f"set outbox.add_position: true and run {outboxctl('apply')}; {rewrite}"
         if definition.observed:
-            remedy = f"write a definition file with outboxctl adopt, then {remedy}"
+            remedy = f"write a definition file with {outboxctl('adopt')}, then {remedy}"
         if "position" in shape.columns:
             remedy = (
                 f"make column {shape.columns['position']} NOT NULL, and fill it from a sequence that is "
@@ -163,7 +166,7 @@ def with_limits(
         return status
 
     # --no-notify leaves the wake-up trigger as it is, whether or not the relay was set up with one.
-    set_up = "outboxctl relay --init --no-notify" if relayed else APPLY
+    set_up = outboxctl("relay --init --no-notify") if relayed else APPLY
     if promised:
         problem = "missing" if state.trigger is None else "disabled"
         fault = (
@@ -175,7 +178,7 @@ def with_limits(
 
     opt_in = f"{delete_trigger.OPT_IN} and run {set_up}"
     if definition.observed:
-        opt_in = f"write a definition file with outboxctl adopt. Then, {opt_in}"
+        opt_in = f"write a definition file with {outboxctl('adopt')}. Then, {opt_in}"
     return replace(status, remedy=status.remedy or opt_in)
 
 
@@ -256,7 +259,7 @@ class Reconciler:
         deadline = time.monotonic() + seconds
 
         def awaits_slot() -> bool:
-            return self._checkpoint.waiting_for == PUBLISHER and not self._checkpoint.relayed
+            return self._checkpoint.awaited is Awaited.PUBLISHER and not self._checkpoint.relayed
 
         with self._connect_and_load() as rows:
             if self._blocker:
@@ -393,8 +396,8 @@ class Reconciler:
                 raise Refused(
                     f"role {rows.state.role} cannot store the checkpoint",
                     where=f"table {auxiliary_tables.name(self._definition.outbox.table, 'checkpoint')}",
-                    remedy="run outboxctl apply, use a role that may write to this table, and terminate any "
-                    "session that has locked it",
+                    remedy=f"run {outboxctl('apply')}, use a role that may write to this table, and "
+                    "terminate any session that has locked it",
                 )
 
     def load_checkpoint(self) -> Checkpoint | None:
@@ -573,7 +576,7 @@ class Reconciler:
         archived = "history" in state.present and self._definition.keeps_history
         unarchived = checkpoint.relayed and not archived
         if unarchived and self._definition.has_kafka and not status.unavailable and not status.fault:
-            status = replace(status, rows_kept=False, remedy=KEEP_HISTORY)  # a confirmation is no proof
+            status = replace(status, rows_kept=False, remedy=str(KEEP_HISTORY))  # a confirmation is no proof
         return replace(
             status,
             kept_since=kept_rows.kept_since(state.trigger, checkpoint.late_trigger),

@@ -13,6 +13,7 @@ from typing import Final
 from psycopg import sql
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, TopicProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import Reconciler
@@ -71,7 +72,9 @@ def read_resume_point(definition: Definition, *, include_unknown: bool) -> Resum
     if status.unavailable or status.started_over:
         return NoResumePoint(f"the checkpoint cannot be used: {status.unavailable or status.started_over}")
     if checkpoint is None or not has_compared:
-        return NoResumePoint("no checkpoint has been stored yet by outboxctl watch or outboxctl status")
+        return NoResumePoint(
+            f"no checkpoint has been stored yet by {outboxctl('watch')} or {outboxctl('status')}"
+        )
 
     with borrow_kafka() as kafka:
         if name := _find_compacted_topic(kafka, checkpoint):

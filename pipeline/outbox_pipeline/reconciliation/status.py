@@ -2,15 +2,29 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
-from enum import StrEnum
+from dataclasses import asdict, dataclass, replace
+from enum import Enum, StrEnum, auto
 from typing import Any, Final
 from uuid import UUID
 
-# The values of `ReconciliationStatus.waiting_for`.
-OPEN_TRANSACTION: Final = "an open transaction that writes to the outbox"
-PUBLISHER: Final = "the publisher"
-CATCHING_UP: Final = "the comparison with Kafka to catch up"
+from outbox_connectors.shared.text.shell import Command, outboxctl
+
+
+class Awaited(Enum):
+    """What keeps `ReconciliationStatus.compared_until` from moving."""
+
+    OPEN_TRANSACTION = auto()
+    PUBLISHER = auto()
+    CATCHING_UP = auto()
+    SERVER = auto()
+
+
+_AWAITED: Final = {
+    None: "",
+    Awaited.OPEN_TRANSACTION: "an open transaction that writes to the outbox",
+    Awaited.PUBLISHER: "the publisher",
+    Awaited.CATCHING_UP: "the comparison with Kafka to catch up",
+}
 
 
 class Outcome(StrEnum):
@@ -81,7 +95,7 @@ _SENTENCES: Final = {
     ReasonCode.OTHER_TOPIC: "{detail}",
     ReasonCode.ROW_DELETED: "the events' rows were deleted before their records were found in Kafka",
     ReasonCode.SHARED_POSITION: (
-        "the events' rows have the same positions as other rows. Run outboxctl audit to check these events"
+        "the events' rows have the same positions as other rows. Run {audit} to check these events"
     ),
     ReasonCode.NO_ORDER: "topic {topic} is compacted, and the order of the outbox rows is unknown",
     ReasonCode.COMPACTED: "topic {topic} is compacted",
@@ -122,7 +136,7 @@ class OutcomeCount:
     @property
     def why(self) -> str:
         """The reason as display text. Empty for missing rows that have no specific reason."""
-        return _SENTENCES[self.reason].format(topic=self.topic, detail=self.detail)
+        return _SENTENCES[self.reason].format(topic=self.topic, detail=self.detail, audit=outboxctl("audit"))
 
     def document(self) -> dict[str, Any]:
         codes = {"outcome": self.outcome.value, "reason": self.reason.value}
@@ -142,7 +156,7 @@ class ReconciliationStatus:
     kept_since: float | None = 0.0  # see `kept_rows.kept_since`
     fault: str = ""  # why an outbox cannot be verified although it is set up for that
     remedy: str = ""  # for `unavailable`, or else for rows that are not kept
-    repair: tuple[str, ...] = ()  # commands that fix the fault
+    repair: tuple[Command, ...] = ()  # commands that fix the fault
     before_recovery: str = ""  # what must be done before `outboxctl recover` accepts this table
     delivered: int = 0
     in_flight: int = 0
@@ -156,12 +170,22 @@ class ReconciliationStatus:
     position: int = 0
     compared_until: float | None = None
     at: float = 0.0  # when this status was taken
-    waiting_for: str = ""  # what keeps `compared_until` from moving
+    awaited: Awaited | None = None
+    awaited_server: str = ""  # for `Awaited.SERVER`: which one, and its error
     by_batch_numbers: bool = False  # the relay deletes what the broker confirmed; `delivered` is incomplete
     stored: bool = False  # whether the checkpoint is kept in the database
     started_over: str = ""  # why this process recently restarted the comparison from the beginning
     missing_scope: str = ""  # names the missing events in `write-off --scope`
     unknown_scope: str = ""  # the same for the unknown ones
+
+    @property
+    def waiting_for(self) -> str:
+        """`awaited` as display text."""
+        return _AWAITED.get(self.awaited, self.awaited_server)
+
+    def awaiting_server(self, server: str) -> ReconciliationStatus:
+        """Return this status for a comparison that waits for a server."""
+        return replace(self, awaited=Awaited.SERVER, awaited_server=server)
 
     @property
     def covers_every_event(self) -> bool:
@@ -175,5 +199,11 @@ class ReconciliationStatus:
     def document(self) -> dict[str, Any]:
         """Return the status as values for JSON."""
         groups = [group.document() for group in self.groups]
-        lists = {"groups": groups, "missing_ids": list(self.missing_ids), "repair": list(self.repair)}
-        return {**asdict(self), **lists}
+        lists = {
+            "groups": groups,
+            "missing_ids": list(self.missing_ids),
+            "repair": list(map(str, self.repair)),
+        }
+        fields = {"waiting_for" if name == "awaited" else name: value for name, value in asdict(self).items()}
+        del fields["awaited_server"]
+        return {**fields, "waiting_for": self.waiting_for, **lists}

@@ -21,7 +21,7 @@ from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.versions import CHANGES_OFFSETS, MODES_WITHOUT_SNAPSHOT, PROVISIONING
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect import control, offsets, registration, source_server
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.new_topics import with_replicas
@@ -63,9 +63,9 @@ def refuse_other(target: Target, fingerprint: str) -> None:
     """Raise Refused unless the connector still has the configuration with this fingerprint."""
     if registration.fingerprint(target.client.config(target.name) or {}) != fingerprint:
         raise Refused(
-            "the configuration has changed since outboxctl status displayed it",
+            f"the configuration has changed since {outboxctl('status')} displayed it",
             where=f"connector {target.name}",
-            remedy="nothing was changed. Run outboxctl status again, and follow its instructions",
+            remedy=f"nothing was changed. Run {outboxctl('status')} again, and follow its instructions",
         )
 
 
@@ -180,7 +180,7 @@ def save_previous(target: Target, plan: Registration, folder: Path | None, optio
         return f"{error.where}: {error.problem}. Use --backup-dir to save the previous configuration"
 
     consent = ["--accept-change"] if plan.undo_needs_consent else []
-    undo = shell.command("outboxctl {} connectors register --file {} {}", options, path.absolute(), consent)
+    undo = outboxctl("connectors register --file {} {}", path.absolute(), consent).with_options(options)
     return f"the previous configuration was saved. To restore it, run: {undo}"
 
 
@@ -229,9 +229,9 @@ def _judge_inherited_offset(target: Target, plan: Registration, options: Sequenc
         return Finding("inherited_offset", Severity.OK, cause)
 
     commands = (
-        shell.command("outboxctl {} connectors stop {}", options, plan.name),
-        shell.command("outboxctl {} connectors offsets reset {} --yes", options, plan.name),
-        shell.command("outboxctl {} connectors resume {}", options, plan.name),
+        outboxctl("connectors stop {}", plan.name).with_options(options),
+        outboxctl("connectors offsets reset {} --yes", plan.name).with_options(options),
+        outboxctl("connectors resume {}", plan.name).with_options(options),
     )
     step = NextStep("run this only if you want all rows to be sent again", commands)
     return Finding("inherited_offset", Severity.WARNING, cause, step)
@@ -247,12 +247,12 @@ def explain_stopped(target: Target, plan: Registration, options: Sequence[str]) 
 
         advice = (
             "run this on a machine that can reach the database. If the slot has retained the changes, run "
-            "outboxctl connectors resume. Otherwise, follow the instructions in the output"
+            f"{outboxctl('connectors resume')}. Otherwise, follow the instructions in the output"
         )
-        show = shell.command("outboxctl {} connectors offsets show {}", options, plan.name)
+        show = outboxctl("connectors offsets show {}", plan.name).with_options(options)
         return Finding("left_stopped", Severity.WARNING, cause, NextStep(advice, (show,)))
 
-    resume = shell.command("outboxctl {} connectors resume {}", options, plan.name)
+    resume = outboxctl("connectors resume {}", plan.name).with_options(options)
     return Finding(
         "left_stopped",
         Severity.WARNING,
@@ -279,12 +279,12 @@ def _doubt_offset(target: Target, plan: Registration) -> str | None:
 def _start_afresh(target: Target, plan: Registration, options: Sequence[str]) -> NextStep:
     """Return the step for a connector that is left stopped because its stored offset may skip changes."""
     if target.pipeline is not None:
-        recover = shell.command("outboxctl {} recover", target.pipeline.selected_by)
+        recover = outboxctl("recover").with_options(target.pipeline.selected_by)
         return NextStep("publish the missing events", (recover,))
 
     commands = (
-        shell.command("outboxctl {} connectors offsets reset {} --accept-loss --yes", options, target.name),
-        shell.command("outboxctl {} connectors resume {} --force", options, target.name),
+        outboxctl("connectors offsets reset {} --accept-loss --yes", target.name).with_options(options),
+        outboxctl("connectors resume {} --force", target.name).with_options(options),
     )
     advice = (
         "if the slot is lost, drop it first. Then delete the stored offset. The connector will start from "
@@ -292,8 +292,8 @@ def _start_afresh(target: Target, plan: Registration, options: Sequence[str]) ->
     )
     if plan.login is None:
         advice = (
-            "run outboxctl connectors offsets show on a machine that can reach the database. If the slot "
-            f"has retained the changes, just run outboxctl connectors resume. Otherwise, continue as "
-            f"follows: {advice}"
+            f"run {outboxctl('connectors offsets show')} on a machine that can reach the database. If the "
+            f"slot has retained the changes, just run {outboxctl('connectors resume')}. Otherwise, continue "
+            f"as follows: {advice}"
         )
     return NextStep(advice, commands)

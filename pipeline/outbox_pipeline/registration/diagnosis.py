@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from outbox_connectors.checks.codes import Trait, has_trait
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.registration.deployments import ConnectorDeployment
@@ -19,26 +20,12 @@ from outbox_pipeline.watch.rules.slot_progress import LET_CONNECT_CREATE
 STANDSTILLS = ("connector_down", "kafka_not_acking", "slot_missing")
 # Those that explain why a task has not started. Debezium opens or creates its slot before it reports RUNNING.
 _DELAYS_OF_THE_START = ("pinned_by_transaction", "slot_lost", "slot_foreign", "slot_taken", *STANDSTILLS)
-# Warnings that mean that a configured table or feature does not work, or that the connector may silently drop
-# changes.
-_INCOMPLETE = (
-    "errors_tolerance",
-    "event_failures",
-    "missing_privilege",
-    "no_predicate",
-    "no_such_table",
-    "not_published",
-    "nothing_captured",
-    "publication_late",
-    "row_security",
-    "wrong_key",
-)
 
 
 def is_advice(finding: Finding) -> bool:
     """Return whether a finding is merely advisory and does not affect the outcome of the registration."""
     if finding.severity is Severity.WARNING:
-        return finding.is_precaution or finding.code not in _INCOMPLETE
+        return finding.is_precaution or not has_trait(finding, Trait.INCOMPLETE)
     return finding.severity is Severity.OK
 
 
@@ -58,7 +45,7 @@ def diagnose(
         for finding in ask_status(target).findings:
             if finding.severity is Severity.CRITICAL and not finding.code.endswith("_unreachable"):
                 return finding
-        ask = shell.command("outboxctl {} --connector {} status", options, target.name)
+        ask = outboxctl("status").with_options((*options, "--connector", target.name))
         return Finding(
             "not_checked",
             Severity.OK,

@@ -12,6 +12,7 @@ from typing import Final
 
 from outbox_connectors.definition import DESTINATIONS, Definition
 from outbox_connectors.errors import Failed, Refused
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import identity
 from outbox_pipeline.destinations import destination_of
@@ -28,12 +29,15 @@ from outbox_pipeline.servers.state.publisher import Publisher
 from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 SWITCH_POLL_SECONDS: Final = 0.2  # between two attempts to register while a switch locks out the workers
-_SET_UP: Final = "run outboxctl relay --init"
-TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
-_FROM_POLLER = (
-    "stop the previous publisher, then run outboxctl switch --to relay --published CONDITION. Use a "
-    'condition such as "published_at IS NOT NULL", or "false" if no row has been published (see '
-    "docs/how-to/replace-a-poller.md). If the connector of this pipeline published the rows, omit --published"
+_SET_UP: Final = sentence("run {}", outboxctl("relay --init"))
+TO_RELAY = sentence(
+    "run {}: it removes the already published rows from the outbox", outboxctl("switch --to relay")
+)
+_FROM_POLLER = sentence(
+    'stop the previous publisher, then run {}. Use a condition such as "published_at IS NOT NULL", or '
+    '"false" if no row has been published (see docs/how-to/replace-a-poller.md). If the connector of this '
+    "pipeline published the rows, omit --published",
+    outboxctl("switch --to relay --published CONDITION"),
 )
 
 
@@ -58,7 +62,7 @@ def check_start(conn: Connection, definition: Definition, on_progress: OnProgres
     names = relay_names(definition)
     found = publisher.read_relay_settings(conn, names)
     if found is None:
-        raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=_SET_UP)
+        raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=str(_SET_UP))
     pipeline, stripes = found
 
     _check_table(conn, definition)
@@ -77,12 +81,12 @@ def check_start(conn: Connection, definition: Definition, on_progress: OnProgres
         raise error(planned.why, where=planned.name, remedy=planned.remedy)
     if missing := [change.field for change in planned.changes] + ([] if live.index_valid else ["index"]):
         what = ", ".join(missing)
-        raise Failed(f"{what} is missing", where=planned.name, remedy=_SET_UP)
+        raise Failed(f"{what} is missing", where=planned.name, remedy=str(_SET_UP))
 
     for change, _, is_required in history_columns.read_changes(conn, definition, rows.shape):
         problem = f"{change.field} is {change.have}, but should be {change.want} to match the outbox"
         if is_required:
-            raise Failed(problem, remedy=_SET_UP)
+            raise Failed(problem, remedy=str(_SET_UP))
         on_progress(f"warning: {problem}; {_SET_UP}")
 
     identity.refuse_other_database(conn, definition, None)
@@ -179,7 +183,7 @@ def _check_table(conn: Connection, definition: Definition) -> None:
     for change in planned.changes:
         if change.kind is ChangeKind.MISSING_COLUMN:
             problem = f"there is no column {change.subject}"
-            raise Failed(problem, where=f"table {planned.name}", remedy="run outboxctl relay --init")
+            raise Failed(problem, where=f"table {planned.name}", remedy=f"run {outboxctl('relay --init')}")
 
 
 def admit_relay(conn: Connection, definition: Definition) -> None:
@@ -222,21 +226,21 @@ def _prove_unpublished(conn: Connection, definition: Definition, found: Publishe
             f"the connector published this outbox last, and slot {definition.postgres.slot} no longer "
             "exists, so it is not known which rows have reached Kafka",
             where=table,
-            remedy=publisher.with_kafka(definition, TO_RELAY),
+            remedy=publisher.with_kafka(definition, str(TO_RELAY)),
         )
 
     if found is None and not definition.ownership.our_table:
         raise Refused(
             "has rows from before the relay was set up, and it is not known which of them were published",
             where=table,
-            remedy=_FROM_POLLER if definition.ownership.our_connector else TO_RELAY,
+            remedy=str(_FROM_POLLER if definition.ownership.our_connector else TO_RELAY),
         )
 
     count = destination_of(definition).count_published(conn)
     if count is None:
         if found is None and gap_table.exists(conn, definition):  # created only for Kafka
             problem = "a connector was set up for this outbox: its rows may be in Kafka already"
-            raise Refused(problem, where=table, remedy=publisher.with_kafka(definition, TO_RELAY))
+            raise Refused(problem, where=table, remedy=publisher.with_kafka(definition, str(TO_RELAY)))
         return
 
     # Another relay may have been admitted and have published rows since this one started.
@@ -244,7 +248,7 @@ def _prove_unpublished(conn: Connection, definition: Definition, found: Publishe
         return
     if not _is_from_before_first_start(conn, definition):
         problem = f"{count:,} rows are in the topics already. The relay would publish them again"
-        raise Refused(problem, where=table, remedy=TO_RELAY)
+        raise Refused(problem, where=table, remedy=str(TO_RELAY))
 
 
 def _is_from_before_first_start(conn: Connection, definition: Definition) -> bool:

@@ -25,6 +25,7 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError, Refused
 from outbox_connectors.shared.service import backoff
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.identity import GUIDE
 from outbox_pipeline.destinations import destination_of
@@ -136,7 +137,7 @@ class Monitor:
             self._on_progress(
                 f"warning: pipeline {self._definition.pipeline} is also being published from "
                 f"{others[database]}; stop the relay that does not use the production database, and see "
-                "outboxctl runbook two_publishers"
+                f"{outboxctl('runbook two_publishers')}"
             )
         if self._logged and not others:
             self._on_progress("no other database is publishing this pipeline any more")

@@ -17,6 +17,7 @@ from psycopg.rows import dict_row
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.errors import Failed, Refused
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.destinations import destination_of
@@ -121,9 +122,11 @@ def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Pla
     if not definition.has_kafka:
         return Plan(objects)
     if options.add_partitions:
-        return Plan(objects, "outboxctl apply --add-partitions")
+        return Plan(objects, outboxctl("apply --add-partitions"))
     # With Kafka, `apply` would create a connector if the relay has never run.
-    return Plan(objects, "outboxctl relay --init" if options.notify else "outboxctl relay --init --no-notify")
+    return Plan(
+        objects, outboxctl("relay --init") if options.notify else outboxctl("relay --init --no-notify")
+    )
 
 
 def init(conn: Connection, definition: Definition, options: SetUpOptions, *, on_progress: OnProgress) -> Plan:

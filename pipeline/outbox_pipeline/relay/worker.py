@@ -26,6 +26,7 @@ from outbox_connectors.errors import Failed, Unreachable
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.text.escaping import unwrap_lines
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.protocol import BrokenRows, Fault, RefusedBatch, UnconfirmedBatch
 from outbox_pipeline.relay import admission, refusals
@@ -413,7 +414,8 @@ class RelayWorker:
             failure = Failed(
                 f"published rows cannot be moved out of the outbox: {error.diag.message_primary}",
                 where=f"stripe {owned.stripe}",
-                remedy="if a column has changed, run outboxctl relay --init to update the history table",
+                remedy=f"if a column has changed, run {outboxctl('relay --init')} to update the history "
+                "table",
             )
             if self._settings.until_empty:
                 raise failure from error

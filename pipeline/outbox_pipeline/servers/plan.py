@@ -17,8 +17,10 @@ from typing import Any
 from psycopg import sql
 
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.shared.text.shell import Outboxctl, outboxctl
 
 HOLDS_EVENTS = "it holds events; --data removes it"
+APPLY = outboxctl("apply")
 _QUOTED_OR_SPACE = re.compile(r"""("[^"]*"|'[^']*')|(?:\s|--.*)+""")
 
 
@@ -35,6 +37,10 @@ class ChangeKind(StrEnum):
     """The machine-readable category of a FieldChange."""
 
     OTHER = "other"
+    PROPERTY = "property"  # of a connector or a topic
+    PARTITION_COUNT = "partition_count"  # of a topic
+    CONNECTOR_STATE = "connector_state"
+    PASSWORD = "password"
     MISSING_COLUMN = "missing_column"
     MISSING_PARTITION = "missing_partition"
     PARTITION_PARAMETERS = "partition_parameters"  # the storage parameters of a new partition
@@ -45,7 +51,7 @@ class FieldChange:
     """A field whose live value (`have`) differs from the definition (`want`).
 
     `field` is a label for display, so code should test `kind` instead. `subject` is the name of the affected
-    column or partition, if `kind` refers to one.
+    column, partition or property, if `kind` refers to one.
     """
 
     field: str
@@ -53,6 +59,11 @@ class FieldChange:
     want: str
     kind: ChangeKind = ChangeKind.OTHER
     subject: str = ""
+
+    @classmethod
+    def of_property(cls, key: str, have: str, want: str) -> FieldChange:
+        """Return the change of a property of a connector or a topic."""
+        return cls(key, have, want, ChangeKind.PROPERTY, key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +108,7 @@ class Plan:
     """All objects of a pipeline, in the order in which apply processes them."""
 
     objects: tuple[ObjectPlan, ...]
-    command: str = "outboxctl apply"  # carries out the plan
+    command: Outboxctl = APPLY  # carries out the plan
 
     @property
     def differences(self) -> int:

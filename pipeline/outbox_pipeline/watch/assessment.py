@@ -11,6 +11,7 @@ from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.formatting import duration, size
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED
 from outbox_pipeline.connect.identity import NOT_CHECKED
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
@@ -37,7 +38,7 @@ from outbox_pipeline.watch.rules import (
 from outbox_pipeline.watch.sources.optional_functions import FUNCTIONS
 from outbox_pipeline.watch.sources.sample import IDENTITY, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import UnreachableSource, Verdict, rank
+from outbox_pipeline.watch.verdict import UnreachableSource, Verdict
 
 CHANGES_KEPT = 50
 RIGHT_NOW = "right now"  # the label of `Verdict.present_state` among the details of a precaution
@@ -103,7 +104,7 @@ def _unless_unseen(verdict: Verdict, previous: Verdict | None, facts: Facts) -> 
     The earlier problem may still exist. If the server fails to respond again, it is reported as unreachable.
     """
     missed_once = any(facts.unreachable(server.source) is None for server in verdict.unreachable)
-    if missed_once and previous is not None and rank(previous.severity) > rank(verdict.severity):
+    if missed_once and previous is not None and previous.severity.rank > verdict.severity.rank:
         return replace(previous, unreachable=verdict.unreachable)
     return verdict
 
@@ -133,7 +134,7 @@ def findings_of(facts: Facts) -> list[Finding]:
         findings = [finding for finding in findings if finding.code != "reconciliation_stale"]
 
     # The sort is stable, so it keeps the precedence among equals.
-    return sorted(findings, key=lambda finding: (-rank(finding.severity), finding.is_precaution))
+    return sorted(findings, key=lambda finding: (-finding.severity.rank, finding.is_precaution))
 
 
 def comparing(findings: Iterable[Finding]) -> bool:
@@ -274,7 +275,7 @@ def _notes(facts: Facts) -> Iterator[str]:
 
     if not relay.relayed(facts):
         if sample.why_foreign and not sample.drift:
-            effect = "outboxctl watch only monitors this connector and sends no heartbeats for it"
+            effect = f"{outboxctl('watch')} only monitors this connector and sends no heartbeats for it"
             yield f"{sample.why_foreign}: {effect}"
         elif sample.why_no_heartbeat:
             yield f"no heartbeat is sent: {sample.why_no_heartbeat}"
@@ -308,7 +309,7 @@ def without_connect(of_slot: Assessment, outage: UnreachableSource, *, is_its_sl
     verdict = replace(
         verdict,
         key="connect_unreachable",
-        severity=max(verdict.severity, Severity.WARNING, key=rank),
+        severity=verdict.severity.at_least(Severity.WARNING),
         cause=cause,
         next_step=NextStep(outage.remedy or "start the Connect worker"),
         evidence={"slot_is_known": is_its_slot},
@@ -370,7 +371,7 @@ def _urgency(finding: Finding) -> tuple[int, bool, int]:
     """Return a key that sorts the most urgent finding first."""
     kind = declared()[finding.code]
     precedence = -1 if kind.setups is Setup.RELAY else kind.precedence  # a relay serves all shards
-    return -rank(finding.severity), finding.is_precaution, precedence
+    return -finding.severity.rank, finding.is_precaution, precedence
 
 
 def _with_shard_numbers(finding: Finding, verdicts: Sequence[Verdict]) -> Finding:

@@ -11,11 +11,6 @@ from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 BRIEF_SECONDS = 60.0  # a shorter measurement may have hit or missed a single burst of WAL
 
 
-def rank(severity: Severity) -> int:
-    """Return the numeric rank of a severity. More urgent severities have higher ranks."""
-    return list(Severity).index(severity)
-
-
 class End(StrEnum):
     """The two possible outcomes of accumulating WAL: the slot is invalidated, or the disk fills up."""
 

@@ -65,7 +65,7 @@ def test_connector_behind_pgbouncer_gets_advice_to_use_the_direct_address(
         assert "direct address" in run_with_file(
             existing, "register --accept-change", ExitCode.FAILED, **pooled
         )
-        assert "direct address" in await_failure(existing, FailureCause.POOLER).advice
+        assert "direct address" in str(await_failure(existing, FailureCause.POOLER).advice)
 
         assert "direct address" not in run_with_file(existing, "register --wait 0", ExitCode.OK)
     until(lambda: f"{existing.name}.public.orders" in existing.client.used_topics(existing.name), "a record")
@@ -121,6 +121,6 @@ def test_suggested_fix_repairs_a_connector_that_fails_to_filter_an_all_tables_pu
     existing.client.put_config(existing.name, config | {"publication.autocreate.mode": "filtered"})
 
     step = await_failure(existing, FailureCause.PUBLICATION_OF_ALL_TABLES)
-    assert 'publication.autocreate.mode="disabled"' in step.advice
+    assert 'publication.autocreate.mode="disabled"' in str(step.advice)
     existing.client.put_config(existing.name, config | {"publication.autocreate.mode": "disabled"})
     follow(existing, step)

@@ -20,6 +20,7 @@ from fixtures.stack import Database, Stack
 from outbox_connectors import checks
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.versions import Version
+from outbox_connectors.findings import worst as worst_of
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
@@ -263,6 +264,6 @@ def test_a_correct_connector_config_passes_the_checks_and_delivers_events(
     seen: dict[str, Seen], ward: Ward
 ) -> None:
     found = seen[SOUND]
-    worst = checks.worst(checks.check(found.config, debezium=ward.version, postgres_major=ward.major))
+    worst = worst_of(checks.check(found.config, debezium=ward.version, postgres_major=ward.major))
     assert (found.errors, worst) == (0, checks.Severity.OK)
     assert found.topics == {".event.order"}

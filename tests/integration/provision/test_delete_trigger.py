@@ -141,7 +141,7 @@ def test_a_default_setting_that_allows_outbox_deletes_is_reported_with_a_working
         [finding] = until(lambda: exemptions(database), "the reload")
         assert f"is always on for {scope.format(**names)}," in finding.cause
 
-        [command] = finding.next_step.commands
+        [command] = finding.next_step.command_lines
         with database.connect() as new_session:
             for statement in shlex.split(command)[2::2]:
                 new_session.execute(statement.encode())

@@ -165,7 +165,7 @@ def test_the_planned_sql_creates_all_objects_when_run_by_an_rds_master_user(
         run_printed_sql(site, role)
         with site.admin() as conn:
             conn.execute("SET idle_in_transaction_session_timeout = 0")  # so that there is a finding
-            remedies = " ".join(found.next_step.advice for found in server.findings(server.read(conn)))
+            remedies = " ".join(str(found.next_step.advice) for found in server.findings(server.read(conn)))
         assert "parameter group" in remedies
         assert "ALTER SYSTEM" not in remedies
 

@@ -90,7 +90,7 @@ def test_watch_detects_a_changed_row_filter_on_a_shard_publication(sharded: Site
         conn.execute(f"ALTER PUBLICATION {shard.postgres.publication} SET TABLE outbox WHERE (position > 9)")
         found = verdict(sampler.take())
         assert found.key == "table_not_published"
-        conn.execute(shlex.split(found.next_step.commands[0])[-1])
+        conn.execute(shlex.split(found.next_step.command_lines[0])[-1])
         assert verdict(sampler.take()).key == "connector_down"
 
 

@@ -339,6 +339,6 @@ def test_reconciliation_suggests_a_working_fix_for_a_restarted_position_sequence
     with Reconciler(by_hand.definition) as reconciler:
         [repair] = reconciler.step().repair
         with by_hand.relayed.connect() as conn:
-            conn.execute(shlex.split(repair)[-1].encode())
+            conn.execute(shlex.split(str(repair))[-1].encode())
         status = by_hand.decided(reconciler)
     assert (status.unavailable, status.delivered, status.missing_ids) == ("", 1, tuple(lost))

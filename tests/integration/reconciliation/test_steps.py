@@ -17,7 +17,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import missing_rows
 from outbox_pipeline.operations.delivery import DELETABLE
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare, rounds
-from outbox_pipeline.reconciliation.status import OPEN_TRANSACTION, PUBLISHER
+from outbox_pipeline.reconciliation.status import Awaited
 from support.erasing import DISABLE_TRIGGER
 from support.hand_published import HandPublished
 from support.kafka_admin import administrator
@@ -48,11 +48,11 @@ def test_verification_reports_an_unpublished_row_first_as_in_flight_and_then_as_
     with Reconciler(by_hand.definition) as reconciler:
         until(lambda: reconciler.step().delivered == 199, "the published rows")
         early = reconciler.step(PATIENCE_SECONDS)
-    assert (early.in_flight, early.missing, early.compared_until, early.waiting_for) == (
+    assert (early.in_flight, early.missing, early.compared_until, early.awaited) == (
         2,
         0,
         None,
-        PUBLISHER,
+        Awaited.PUBLISHER,
     )
 
     status = by_hand.decided()
@@ -90,7 +90,7 @@ def test_reconciliation_waits_for_open_transactions_and_ignores_rolled_back_rows
             for _ in range(3):
                 status = reconciler.step()
                 by_hand.confirm()
-            assert (status.missing, status.position, status.waiting_for) == (0, 0, OPEN_TRANSACTION)
+            assert (status.missing, status.position, status.awaited) == (0, 0, Awaited.OPEN_TRANSACTION)
         status = by_hand.decided(reconciler)
     assert (status.delivered, status.missing_ids, status.unavailable) == (11, (str(lost.id),), "")
 

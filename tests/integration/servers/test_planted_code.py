@@ -89,7 +89,7 @@ def provision_template(server: Stack) -> Definition:
     return definition
 
 
-def print_steps(server: Stack) -> Iterator[list[str]]:
+def print_steps(server: Stack) -> Iterator[list]:
     """Create each situation in the database `printed`, and yield the SQL steps that are printed for it."""
     definition = provision_template(server)
     callers: set[str] = set()
@@ -102,7 +102,7 @@ def print_steps(server: Stack) -> Iterator[list[str]]:
         with postgres.connect_as_admin(definition, "test") as conn, sql_steps.recording_callers(callers):
             printed = dict.fromkeys(situation.print_steps(conn, definition))
 
-        steps = [step for step in printed if not step.startswith(("outboxctl", "kafka-"))]
+        steps = [step for step in printed if not str(step).startswith(("outboxctl", "kafka-"))]
         assert steps, situation.damage
         yield steps
 
@@ -150,8 +150,8 @@ def test_sql_suggested_by_outboxctl_never_runs_code_planted_by_another_postgres_
 ) -> None:
     harmful: list[str] = []
     for steps in print_steps(private_server):
-        plant(private_server, steps)
-        harmful += [step for step in steps if calls_of_planted_code(private_server, step)]
+        plant(private_server, list(map(str, steps)))
+        harmful += [step for step in map(str, steps) if calls_of_planted_code(private_server, step)]
 
     assert not harmful
 
@@ -170,7 +170,7 @@ def test_fixes_suggested_for_a_standby_target_the_primary_only_if_they_need_to_w
         with psycopg.connect(conninfo) as conn:  # one step checks that the connector's slot is the only one
             conn.execute("SELECT pg_create_logical_replication_slot('pasted', 'pgoutput')")
 
-        for command in (step for step in steps if step.startswith("psql")):
-            errors = paste(command, conninfo, read_only).stderr
+        for command in (step for step in steps if str(step).startswith("psql")):
+            errors = paste(str(command), conninfo, read_only).stderr
             goes_to_primary = for_standby(NextStep(commands=(command,))).commands != (command,)
             assert goes_to_primary == ("in a read-only transaction" in errors), f"{errors}\n{command}"

@@ -292,10 +292,10 @@ def test_suggested_fixes_keep_replica_identity_full_or_warn_about_removing_it(da
             findings = findings_of(conn, database_checks.read(conn, CONFIG, None))
             return next(one for one in findings if one.code == code)
 
-        assert "turns off REPLICA IDENTITY FULL" in finding("publication_missing").next_step.advice
+        assert "turns off REPLICA IDENTITY FULL" in str(finding("publication_missing").next_step.advice)
 
         conn.execute("CREATE PUBLICATION own FOR TABLE shop.orders (id)")
-        assert "turns off REPLICA IDENTITY FULL" in finding("no_replica_identity").next_step.advice
+        assert "turns off REPLICA IDENTITY FULL" in str(finding("no_replica_identity").next_step.advice)
 
         conn.execute("ALTER PUBLICATION own SET TABLE shop.orders")
         for statement in statements_of(finding("no_replica_identity")):

@@ -95,13 +95,13 @@ def test_no_command_to_narrow_a_publication_is_suggested_if_its_tables_may_be_ne
     by_pattern, earlier = printed_step(database, "public.order.*"), printed_step(database)
     assert by_pattern is not None
     assert earlier is not None
-    assert not by_pattern.commands
+    assert not by_pattern.command_lines
 
     with database.connect() as conn:
         conn.execute(CREATE_SLOT, [f"{database.name}_other"])
     shared = printed_step(database)
     assert shared is not None
-    assert not shared.commands
+    assert not shared.command_lines
     assert not succeeds(database, earlier.command_line)
 
 
@@ -116,12 +116,12 @@ def test_narrowing_a_publication_keeps_the_heartbeat_table_but_not_lookalikes(
         for hiding in ("SELECT beat()", "${env:QUERY}", "INSERT INTO pulse_view VALUES (1)"):
             step = printed_step(database, heartbeat_query=hiding)
             assert step is not None
-            assert not step.commands
-            assert "heartbeat.action.query" in step.advice
+            assert not step.command_lines
+            assert "heartbeat.action.query" in str(step.advice)
 
         of_messages = printed_step(database, heartbeat_query="SELECT pg_logical_emit_message(false, 'a', '')")
         assert of_messages is not None
-        assert of_messages.commands
+        assert of_messages.command_lines
 
         step = printed_step(database, heartbeat_query="UPDATE pulse SET id = 1")
         assert step is not None

@@ -90,7 +90,7 @@ def test_printed_fix_aborts_only_the_hanging_kafka_transaction_and_saves_its_rec
     assert finding is not None
     assert "its timeout of 15 min" in finding.cause
     kafka_tools(tmp_path / "bin", server.name)
-    *unblock, _ = finding.next_step.commands
+    *unblock, _ = finding.next_step.command_lines
     script = f"PATH={tmp_path / 'bin'}:$PATH; {' && '.join(unblock)}"
     subprocess.run(["bash", "-c", script], cwd=tmp_path, check=True, timeout=PATIENCE_SECONDS)
 

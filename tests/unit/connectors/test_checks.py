@@ -15,12 +15,11 @@ from outbox_connectors.checks import (
     check,
     retention,
     value_rules,
-    worst,
 )
 from outbox_connectors.connector.profile import render
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import TopicSpec
-from outbox_connectors.findings import FindingKind
+from outbox_connectors.findings import FindingKind, worst
 from outbox_connectors.record import COLUMNS
 from unit.connectors.definitions import definition
 
@@ -327,7 +326,7 @@ def test_connector_check_never_advises_keeping_a_heartbeat_query_that_loses_rows
     (finding,) = [
         one for one in check(config, debezium=V370, own_format=True) if one.code == "heartbeat_query"
     ]
-    assert ("no change is needed" in finding.next_step.advice) == may_stay
+    assert ("no change is needed" in str(finding.next_step.advice)) == may_stay
 
 
 def test_the_standard_outbox_table_passes_all_checks() -> None:

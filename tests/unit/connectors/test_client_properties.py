@@ -30,7 +30,7 @@ def test_incompatible_kafka_client_properties_are_rejected_with_a_remedy(
 ) -> None:
     found = find_problem({"bootstrap.servers": "h:1", **given})
     assert found is not None
-    assert (found.key, remedy in found.remedy) == (key, True)
+    assert (found.where, remedy in found.remedy) == (key, True)
     assert "S3CRET-9" not in found.problem + found.remedy
 
 

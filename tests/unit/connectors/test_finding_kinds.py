@@ -8,11 +8,12 @@ from typing import Final
 
 import pytest
 
-from outbox_connectors.checks import Severity, check, renamed_rules, value_rules, worst
-from outbox_connectors.checks.finding_kinds import KINDS, mentioned
+from outbox_connectors.checks import Severity, check, renamed_rules, value_rules
+from outbox_connectors.checks.codes import CODES
+from outbox_connectors.checks.finding_kinds import mentioned
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn
 from outbox_connectors.connector.versions import Version
-from outbox_connectors.findings import FindingKind
+from outbox_connectors.findings import FindingKind, worst
 
 PACKAGE: Final = Path(value_rules.__file__).parent
 V370: Final = Version.parse("3.7.0.Final")
@@ -117,7 +118,7 @@ def test_every_connector_finding_code_has_a_category() -> None:
     found = set(re.findall(r"mistake\(\s*\"([a-z0-9_]+)\"", sources))
     found |= {expectation.code for expectation in value_rules.EXPECTATIONS}
     found |= {"topic_prefix", "slot_name", "publication_name"}
-    assert found == set(KINDS)
+    assert found == {code for code, row in CODES.items() if row.kind}
 
 
 @pytest.mark.parametrize(
@@ -223,7 +224,7 @@ def test_a_typical_tutorial_connector_gets_only_warnings() -> None:
     findings = mentioned(check({**MIXED_CASE, "topic.prefix": "shop"}, debezium=V370))
     assert worst(list(findings)) is Severity.WARNING
     assert not [finding for finding in findings if "database.server.name" in finding.cause]
-    assert all("=" in finding.next_step.advice for finding in findings)
+    assert all("=" in str(finding.next_step.advice) for finding in findings)
 
 
 def test_a_connector_that_excludes_every_table_needs_no_include_list() -> None:

@@ -36,7 +36,7 @@ def test_a_config_that_would_fail_on_heartbeats_is_critical_and_gets_a_working_f
     (finding,) = rejections(BEATING | properties)
     assert finding.severity is Severity.CRITICAL
 
-    advised = dict(re.findall(r'([\w.]+)="(.*?)"', finding.next_step.advice))
+    advised = dict(re.findall(r'([\w.]+)="(.*?)"', str(finding.next_step.advice)))
     assert not rejections(BEATING | properties | advised)
 
 

@@ -214,7 +214,7 @@ def test_overriding_a_safety_critical_connector_property_in_outbox_yaml_is_repor
     own = definition(f"connect: {{config: {config}}}\n")
     slot, tolerance = protected_overrides(own, debezium=V370, postgres_major=18)
     assert "connect.config sets errors.tolerance=all. With errors.tolerance=all, a row" in tolerance.cause
-    assert tolerance.next_step.advice == "remove it: outboxctl then sets none"
+    assert str(tolerance.next_step.advice) == "remove it: outboxctl then sets none"
     assert str(slot.next_step).startswith("set postgres.slot instead")
 
 

@@ -12,7 +12,7 @@ from outbox_connectors.shared.text import shell
 NAMES = st.text(st.sampled_from("a '\"\\$`();&|*~!{}#\n\t\x1bä="), max_size=8)
 
 
-def arguments(line: str) -> list[str]:
+def arguments(line: shell.Command) -> list[str]:
     script = f"show() {{ printf '%s\\0' \"$@\"; }}; GIVEN=given; {line}"
     return (
         subprocess.run(["bash", "-c", script], capture_output=True, check=True)
@@ -35,9 +35,9 @@ def test_quoted_shell_arguments_reach_the_program_unchanged(name: str, others: l
 
 
 def test_a_name_starting_with_a_dash_is_not_an_option_in_a_printed_shell_command() -> None:
-    assert shell.command("stop {} --force", "--url=http://other") == "stop --force -- --url=http://other"
-    assert shell.command("adopt --connector {}", "-x") == "adopt --connector -x"
+    assert str(shell.command("stop {} --force", "--url=http://other")) == "stop --force -- --url=http://other"
+    assert str(shell.command("adopt --connector {}", "-x")) == "adopt --connector -x"
 
 
 def test_printed_shell_commands_quote_names_that_zsh_would_expand() -> None:
-    assert shell.command("show {} {} {}", "=ls", "a:=ls", "a=ls") == "show '=ls' 'a:=ls' a=ls"
+    assert str(shell.command("show {} {} {}", "=ls", "a:=ls", "a=ls")) == "show '=ls' 'a:=ls' a=ls"

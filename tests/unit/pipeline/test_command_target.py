@@ -10,7 +10,9 @@ from psycopg.conninfo import conninfo_to_dict
 
 from outbox_connectors.definition_file import loading
 from outbox_connectors.findings import NextStep
-from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, psql
+from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl, sentence
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, for_standby, psql
 
 DEFINITION = """
 pipeline: shop
@@ -21,7 +23,7 @@ kafka:
   client: {bootstrap.servers: "kafka:9092"}
 connect: {url: "http://connect:8083"}
 """
-REPAIR = NextStep("repair", (psql("SELECT 1"), "outboxctl connectors resume", "outboxctl recover"))
+REPAIR = NextStep("repair", (psql("SELECT 1"), outboxctl("connectors resume"), outboxctl("recover")))
 
 
 def target_of(file: str, **environ: str) -> CommandTarget:
@@ -45,7 +47,7 @@ def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_suggested_commands_include_the_definition_file_when_needed(
     file: str, environ: dict[str, str], printed: str
 ) -> None:
-    assert target_of(file, **environ).address(REPAIR).commands[-1] == printed
+    assert target_of(file, **environ).address(REPAIR).command_lines[-1] == printed
 
 
 @pytest.mark.parametrize(
@@ -56,7 +58,7 @@ def test_suggested_commands_include_the_definition_file_when_needed(
     ],
 )
 def test_suggested_psql_command_includes_the_server_but_no_password(admin: str) -> None:
-    words = shlex.split(target_of("shop.yaml", ADMIN=admin).address(REPAIR).commands[0])
+    words = shlex.split(target_of("shop.yaml", ADMIN=admin).address(REPAIR).command_lines[0])
     assert conninfo_to_dict(words[2]) == {
         "host": "db",
         "port": "6543",
@@ -67,7 +69,7 @@ def test_suggested_psql_command_includes_the_server_but_no_password(admin: str) 
 
 def test_suggested_commands_include_outboxctl_adopt_when_there_is_no_definition_file() -> None:
     target = CommandTarget(("--connector", "orders", "--url", "http://connect:8083"))
-    assert target.address(REPAIR).commands[1:] == (
+    assert target.address(REPAIR).command_lines[1:] == (
         "outboxctl --connector orders --url http://connect:8083 connectors resume",
         "outboxctl -f orders.yaml adopt --connector orders --url http://connect:8083",
     )
@@ -75,5 +77,31 @@ def test_suggested_commands_include_outboxctl_adopt_when_there_is_no_definition_
 
 def test_fix_for_an_externally_managed_connector_is_given_as_text_not_as_commands() -> None:
     target = CommandTarget(external=True)
-    assert target.address(REPAIR) == NextStep("in the service that runs the connector: repair")
-    assert target.address(NextStep("repair", ("outboxctl recover",))).commands == ("outboxctl recover",)
+    assert str(target.address(REPAIR)) == "in the service that runs the connector: repair"
+    assert target.address(NextStep("repair", (outboxctl("recover"),))).command_lines == ("outboxctl recover",)
+
+
+def test_addressing_a_step_twice_changes_nothing() -> None:
+    target = CommandTarget(("-f", "shop.yaml"), "dbname=shop")
+    step = target.address(
+        for_standby(NextStep("repair", (psql("DROP TABLE a", writes=True), *REPAIR.commands)))
+    )
+    assert target.address(for_standby(step)) == step
+
+
+def test_manage_py_changes_the_program_of_a_command_but_no_name_that_looks_like_one() -> None:
+    query = psql("SELECT pid FROM pg_stat_activity WHERE application_name = ' outboxctl recover'")
+    step = NextStep(
+        sentence("if session {} is idle, run {}", "outboxctl recover", outboxctl("status")), (query,)
+    )
+    plain = step.command_line
+
+    with shell.invoked_as(shell.command("python manage.py outboxctl")):
+        assert (
+            str(step.advice) == "if session outboxctl recover is idle, run python manage.py outboxctl status"
+        )
+        assert step.command_line == plain
+        assert (
+            str(outboxctl("recover").with_options(["-f", "a b"]))
+            == "python manage.py outboxctl -f 'a b' recover"
+        )

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from outbox_connectors import checks
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import database_checks, provision
 from outbox_pipeline.operations import doctor
 from outbox_pipeline.operations.doctor import Report, with_status
@@ -46,7 +47,7 @@ def test_doctor_lists_a_database_problem_once_even_if_status_also_finds_it() -> 
 
 
 def test_doctor_does_not_suggest_running_doctor() -> None:
-    step = NextStep("find out why", ("outboxctl --connector inventory doctor",))
+    step = NextStep("find out why", (outboxctl("doctor").with_options(["--connector", "inventory"]),))
     (finding,) = with_status(
         Report((), ()), [Finding("heartbeat_missing", Severity.WARNING, "", step)]
     ).findings

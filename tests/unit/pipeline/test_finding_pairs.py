@@ -18,7 +18,7 @@ from outbox_connectors.connector.profile import render
 from outbox_connectors.connector.record_format import ROUTER, STRING_CONVERTER
 from outbox_connectors.connector.table_topics import OF_KAFKA, UNWRAP
 from outbox_connectors.connector.versions import Version
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, Severity, worst
 from outbox_connectors.record import COLUMNS
 from outbox_pipeline.database_checks.database_checks import ConnectorState, SourceDatabase
 from outbox_pipeline.servers.postgres.captured_tables import SourceTable
@@ -617,5 +617,5 @@ DATABASE_PAIRS = [
 def test_connector_checks_give_harmful_and_similar_harmless_setups_the_right_severity(pair: Pair) -> None:
     for side, (findings, expected) in (("harmful", pair.harmful), ("harmless", pair.harmless)):
         matching = [finding for finding in findings if finding.code == pair.code]
-        assert checks.worst(matching) is expected, (side, findings)
+        assert worst(matching) is expected, (side, findings)
         assert all(finding.next_step for finding in matching), side

@@ -17,7 +17,9 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from outbox_connectors.definition_file.loading import interpolate
+from outbox_connectors.errors import Failed
 from outbox_connectors.findings import NextStep
+from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_consumers import Event
 from outbox_consumers.event import log_fields
@@ -39,7 +41,12 @@ HOSTILE = "Zoë\x1b]0;owned\x07\x9b2J\u202e\x7f\r\nforged"
 FACTS = facts_of(history_of([HEALTHY]), HEALTHY, Thresholds())
 ANSWER = Assessment(
     FACTS,
-    replace(verdict_of(FACTS), cause=HOSTILE, next_step=NextStep(HOSTILE, (HOSTILE,)), notes=(HOSTILE,)),
+    replace(
+        verdict_of(FACTS),
+        cause=HOSTILE,
+        next_step=NextStep(HOSTILE, (shell.Command((HOSTILE,)),)),
+        notes=(HOSTILE,),
+    ),
 )
 
 
@@ -56,8 +63,8 @@ def test_cli_output_escapes_control_characters_and_truncates_long_messages(
     output.show(status._nagios(ANSWER), as_json=False)
     output.show(output.CommandResult(None, output.table([[HOSTILE]], ["NAME"])), as_json=False)
     for line in (output.hint, output.warning_line, output.error_line):
-        note = line(HOSTILE + "é" * 100_000 + "; the remedy")
-        output.show(output.CommandResult(None, notes=[note]), as_json=True)
+        output.show(output.CommandResult(None, notes=[line(f"{HOSTILE}; the remedy")]), as_json=True)
+    output.show(output.failure(Failed(HOSTILE + "é" * 100_000, remedy="the remedy")), as_json=False)
     out, err = capsys.readouterr()
     assert_harmless(out + err)
     assert all(len(line.encode()) < 8100 and line.endswith("; the remedy") for line in err.splitlines())

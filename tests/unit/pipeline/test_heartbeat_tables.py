@@ -86,5 +86,5 @@ def test_fix_for_a_missing_publication_covers_the_heartbeat_table() -> None:
         ).next_step
 
     known, hidden = step("UPDATE pulse SET at = now()"), step("SELECT beat()")
-    assert ("public.pulse" in known.command_line, HEARTBEAT_QUERY in known.advice) == (True, False)
-    assert ("public.pulse" in hidden.command_line, HEARTBEAT_QUERY in hidden.advice) == (False, True)
+    assert ("public.pulse" in known.command_line, HEARTBEAT_QUERY in str(known.advice)) == (True, False)
+    assert ("public.pulse" in hidden.command_line, HEARTBEAT_QUERY in str(hidden.advice)) == (False, True)

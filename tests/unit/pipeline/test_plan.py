@@ -132,7 +132,7 @@ def test_advice_for_exhausted_slots_lists_the_inactive_ones_first() -> None:
     ]
     live = replace(live_server(max_replication_slots="2"), slots=slots)
     (wrong,) = server.wrong_settings(live, plugin="pgoutput", new_slots=1, new_senders=0)
-    assert wrong.next_step.advice.startswith("these slots are inactive: left_over. ")
+    assert str(wrong.next_step.advice).startswith("these slots are inactive: left_over. ")
     assert "-c 'SELECT * FROM pg_replication_slots" in wrong.next_step.command_line
 
 
@@ -293,7 +293,10 @@ def test_plan_compares_a_topics_partition_count_and_config_with_the_definition(
 
 def test_plan_adds_topic_partitions_when_requested() -> None:
     found = event_topics.plan(live_topic(3), SPEC, add_partitions=True)
-    assert (found.state, found.changes) == (State.DIFFERENT, (FieldChange("partitions", "3", "6"),))
+    assert (found.state, found.changes) == (
+        State.DIFFERENT,
+        (FieldChange("partitions", "3", "6", ChangeKind.PARTITION_COUNT),),
+    )
 
 
 def test_plan_warns_when_a_topic_has_fewer_replicas_than_configured() -> None:
@@ -349,7 +352,7 @@ def test_plan_detects_config_and_state_differences_of_a_connector(
 
 def test_plan_masks_the_database_password_in_a_connector_config() -> None:
     found = debezium_connector.plan({**WANTED, "database.password": "secret1"}, None, WANTED, "shop")
-    assert found.changes == (FieldChange("database.password", "***", "${env:CDC}"),)
+    assert found.changes == (FieldChange.of_property("database.password", "***", "${env:CDC}"),)
     plain = {**WANTED, "database.password": "secret2"}
     assert "secret2" not in debezium_connector.plan(None, None, plain, "shop").statement
 

@@ -15,15 +15,10 @@ from outbox_pipeline.connect import canary, offsets
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset, TaskStatus
 from outbox_pipeline.connect.offsets import Positions, plan_reset, refuse_unsafe_start
 from outbox_pipeline.operations import doctor
-from outbox_pipeline.servers.plan import ObjectPlan, State
+from outbox_pipeline.servers.plan import APPLY, ObjectPlan, State
 from outbox_pipeline.servers.postgres import slots
 from outbox_pipeline.servers.postgres.catalog import Rights, Slot
-from outbox_pipeline.servers.postgres.positions import (
-    APPLY,
-    RECOVER,
-    RECOVERABLE,
-    PositionCode,
-)
+from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERABLE, PositionCode
 from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.rules import Setup, declared, rules_in
@@ -91,7 +86,7 @@ def stored(offset: str) -> SourceOffset | None:
     return None if found is None else SourceOffset("shop", found[0], found[0], found[0], "INSERT", False, {})
 
 
-def expected(slot: str, offset: str, mode: str) -> tuple[str, Severity, str]:
+def expected(slot: str, offset: str, mode: str) -> tuple[str, Severity, object]:
     """The whole table; an empty step stands for one that depends on the process or the name."""
     if slot == "missing":
         return "slot_missing", Severity.CRITICAL, APPLY if offset == "none" else RECOVER
@@ -126,7 +121,7 @@ def test_each_combination_of_slot_and_connector_offset_gets_the_right_diagnosis_
     code, severity, step = expected(slot, offset, mode)
     found = worst(slot, offset, mode)
     assert (found.code, found.severity) == (code, severity)
-    assert found.next_step.command_line == step if step else bool(found.next_step) is (code != "resumes")
+    assert found.next_step.commands == (step,) if step else bool(found.next_step) is (code != "resumes")
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
@@ -157,7 +152,7 @@ def watched(slot: str, offset: str, mode: str) -> Finding | None:
     present = later(sample, 3)
     facts = facts_of(history_of([sample, present]), present, Thresholds())
     found = [finding for _, rule in rules_in(Setup.OUTBOX) if (finding := rule(facts)) is not None]
-    found.sort(key=lambda finding: -list(Severity).index(finding.severity))
+    found.sort(key=lambda finding: -finding.severity.rank)
     keys = {code.value for code in PositionCode} & set(declared())
     return next((finding for finding in found if finding.code in keys), None)
 
@@ -211,7 +206,7 @@ def plan(slot: str) -> ObjectPlan:
 def test_recover_is_suggested_only_for_problems_that_it_can_repair(slot: str, offset: str, mode: str) -> None:
     found = worst(slot, offset, mode)
     if found.severity is Severity.CRITICAL:
-        repaired = found.next_step.command_line == RECOVER or found.code == PositionCode.SLOT_MISSING
+        repaired = found.next_step.commands == (RECOVER,) or found.code == PositionCode.SLOT_MISSING
         assert (found.code in RECOVERABLE) is repaired
 
 

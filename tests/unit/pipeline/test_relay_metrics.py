@@ -6,12 +6,7 @@ import pytest
 
 from outbox_pipeline.operations.relay_backlog import BacklogReading, WaitTimer
 from outbox_pipeline.operations.relay_metrics import MaintenanceReport, is_comparison_current, readings
-from outbox_pipeline.reconciliation.status import (
-    CATCHING_UP,
-    OPEN_TRANSACTION,
-    PUBLISHER,
-    ReconciliationStatus,
-)
+from outbox_pipeline.reconciliation.status import Awaited, ReconciliationStatus
 
 EMPTY, STALLED, BLOCKED = BacklogReading(0, 0), BacklogReading(90, 0), BacklogReading(0, 1)
 
@@ -34,21 +29,21 @@ def test_relay_measures_how_long_the_oldest_pending_outbox_row_has_waited(
 
 
 @pytest.mark.parametrize(
-    ("compared_until", "waiting_for", "backlog", "is_current"),
+    ("compared_until", "awaited", "backlog", "is_current"),
     [
-        (990, OPEN_TRANSACTION, EMPTY, True),
-        (600, OPEN_TRANSACTION, BLOCKED, False),
-        (None, CATCHING_UP, EMPTY, False),
-        (600, PUBLISHER, BLOCKED, True),
-        (600, PUBLISHER, STALLED, True),
-        (600, PUBLISHER, EMPTY, False),
-        (600, PUBLISHER, None, False),
+        (990, Awaited.OPEN_TRANSACTION, EMPTY, True),
+        (600, Awaited.OPEN_TRANSACTION, BLOCKED, False),
+        (None, Awaited.CATCHING_UP, EMPTY, False),
+        (600, Awaited.PUBLISHER, BLOCKED, True),
+        (600, Awaited.PUBLISHER, STALLED, True),
+        (600, Awaited.PUBLISHER, EMPTY, False),
+        (600, Awaited.PUBLISHER, None, False),
     ],
 )
 def test_relay_reports_an_overdue_delivery_check_unless_its_backlog_explains_the_delay(
-    compared_until: float | None, waiting_for: str, backlog: BacklogReading | None, is_current: bool
+    compared_until: float | None, awaited: Awaited, backlog: BacklogReading | None, is_current: bool
 ) -> None:
-    status = ReconciliationStatus(at=1000, compared_until=compared_until, waiting_for=waiting_for)
+    status = ReconciliationStatus(at=1000, compared_until=compared_until, awaited=awaited)
     assert is_comparison_current(MaintenanceReport(status, compared_at=0), backlog, 10) is is_current
 
 

@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.definition import Capture
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect.answers import ConnectorStatus, TaskStatus, exceptions, with_masked_traces
-from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER
+from outbox_pipeline.servers.plan import APPLY
+from outbox_pipeline.servers.postgres.positions import RECOVER
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.rules.task_failures import RESTART, FailureCause, FailureContext, cause_of, explain
 from outbox_pipeline.watch.sources.sample import WatchedNames
@@ -49,12 +51,12 @@ SEEN = {
     "placement": (FailureCause.RECORD_REFUSED, APPLY),
     "topic_collision": (FailureCause.TOPIC_CREATION, RECOVER),
     "smt": (FailureCause.COLUMN_MISSING, APPLY),
-    "kafka_login": (FailureCause.KAFKA_LOGIN, f"{RESTART}  # first correct"),
-    "pooler_rejects": (FailureCause.POOLER, "set database.hostname and database.port to the direct address"),
-    "pooler_ignores": (FailureCause.POOLER, "set database.hostname and database.port to the direct address"),
-    "converter_missing": (FailureCause.CLASS_MISSING, "install the plug-in"),
-    "custom_converter_missing": (FailureCause.CLASS_MISSING, "install the plug-in"),
-    "connector_missing": (FailureCause.CLASS_MISSING, "install the plug-in"),
+    "kafka_login": (FailureCause.KAFKA_LOGIN, RESTART),
+    "pooler_rejects": (FailureCause.POOLER, None),
+    "pooler_ignores": (FailureCause.POOLER, None),
+    "converter_missing": (FailureCause.CLASS_MISSING, None),
+    "custom_converter_missing": (FailureCause.CLASS_MISSING, None),
+    "connector_missing": (FailureCause.CLASS_MISSING, None),
 }
 
 
@@ -70,29 +72,29 @@ def test_every_connector_stack_trace_fixture_has_an_expected_diagnosis() -> None
 def test_real_task_stack_traces_get_the_right_cause_and_fix(name: str) -> None:
     cause, step = SEEN[name]
     found = explain(trace_of(name), CONTEXT)
-    assert (found.cause, str(found.next_step).startswith(step)) == (cause, True), found
+    assert (found.cause, found.next_step.commands) == (cause, (step,) if step else ()), found
 
 
 def test_advice_for_a_wrong_connector_password_explains_which_one_to_change() -> None:
-    assert "changed on purpose" in explain(trace_of("password"), CONTEXT).next_step.advice
+    assert "changed on purpose" in str(explain(trace_of("password"), CONTEXT).next_step.advice)
 
     of_tables = FailureContext(replace(NAMES, target=replace(NAMES.target, capture=Capture.TABLES)))
-    assert "database.password match" in explain(trace_of("password"), of_tables).next_step.advice
+    assert "database.password match" in str(explain(trace_of("password"), of_tables).next_step.advice)
 
 
 def test_fix_for_a_wrong_connector_password_explains_the_prompt_if_outbox_yaml_is_absent() -> None:
     step = explain(trace_of("password"), FailureContext(replace(NAMES, sets_password=False))).next_step
     addressed = replace(NAMES.target, options=("--connector", "shop-outbox")).address(step)
-    assert addressed.advice.startswith("at the prompt, enter the password")
-    assert "adopt" in addressed.commands[-1]
+    assert str(addressed.advice).startswith("at the prompt, enter the password")
+    assert "adopt" in addressed.command_lines[-1]
 
 
 def test_a_task_failure_over_a_missing_column_is_traced_to_the_publication() -> None:
     found = explain(trace_of("columns"), FailureContext(NAMES, column_list=True))
     assert found.meaning.startswith("publication shop_outbox has a column list that omits columns")
-    repair, then = found.next_step.commands
+    repair, then = found.next_step.command_lines
     assert re.search("shop_outbox DROP TABLE public.outbox; .* shop_outbox ADD TABLE public.outbox;", repair)
-    assert then == RECOVER
+    assert then == str(RECOVER)
 
 
 def test_a_localized_postgres_login_error_is_recognized() -> None:
@@ -195,15 +197,15 @@ def test_task_failure_advice_mentions_the_relevant_setting(
     capture: Capture, trace: list[str], advice: str
 ) -> None:
     names = replace(NAMES, target=replace(NAMES.target, capture=capture))
-    assert advice in explain(trace, FailureContext(names)).next_step.advice
+    assert advice in str(explain(trace, FailureContext(names)).next_step.advice)
 
 
 @pytest.mark.parametrize("capture", Capture)
 def test_no_command_is_suggested_for_an_unknown_task_failure(capture: Capture) -> None:
     names = replace(NAMES, target=replace(NAMES.target, capture=capture))
     step = explain(["java.lang.IllegalStateException: something new"], FailureContext(names)).next_step
-    assert "does not recognize" in step.advice
-    assert not step.commands
+    assert "does not recognize" in str(step.advice)
+    assert not step.command_lines
 
 
 def test_recover_is_suggested_for_a_record_above_the_default_size_limit() -> None:
@@ -211,7 +213,7 @@ def test_recover_is_suggested_for_a_record_above_the_default_size_limit() -> Non
         "org.apache.kafka.common.errors.RecordTooLargeException: The message is 2000264 bytes when "
         "serialized which is larger than 1048576, which is the value of the max.request.size configuration."
     )
-    assert explain([said], CONTEXT).next_step.command_line == RECOVER
+    assert explain([said], CONTEXT).next_step.commands == (RECOVER,)
 
 
 def test_topic_authorization_failure_suggests_a_kafka_acls_command() -> None:
@@ -220,19 +222,19 @@ def test_topic_authorization_failure_suggests_a_kafka_acls_command() -> None:
     )
     step = explain([said], CONTEXT).next_step.command_line
     assert step.startswith("kafka-acls.sh --bootstrap-server kafka:9092 --add --allow-principal")
-    assert "--operation Write --operation Describe --operation Create --topic 'a b' && " + RESTART in step
+    assert f"--operation Write --operation Describe --operation Create --topic 'a b' && {RESTART}" in step
     assert "${CONNECT_USER:?" in step
 
 
 def test_fix_for_a_failed_task_suggests_plan_if_outboxctl_did_not_create_the_connector() -> None:
     context = FailureContext(NAMES, foreign=True)
-    assert str(explain(trace_of("converter"), context).next_step).startswith("outboxctl plan")
-    assert explain(trace_of("slot"), context).next_step.command_line == RECOVER
+    assert explain(trace_of("converter"), context).next_step.commands == (outboxctl("plan"),)
+    assert explain(trace_of("slot"), context).next_step.commands == (RECOVER,)
 
 
 def test_fix_for_a_failed_kafka_login_suggests_apply_if_the_connector_has_its_own_login() -> None:
     context = FailureContext(NAMES, config={"producer.override.sasl.mechanism": "PLAIN"})
-    assert str(explain(trace_of("kafka_login"), context).next_step).startswith(APPLY)
+    assert explain(trace_of("kafka_login"), context).next_step.commands == (APPLY,)
 
 
 def test_suggested_fix_prompts_for_a_password_missing_from_the_definition() -> None:

@@ -46,5 +46,9 @@ def test_topics_unassigned_during_a_rebalance_are_not_reported() -> None:
 
 def test_a_group_subscribed_only_to_other_topics_gets_no_advice_to_delete_offsets() -> None:
     answer = verdict(*ten_minutes(committed={}, assigned=frozenset({"misspelt"})))
-    assert (answer.key, answer.severity, answer.next_step.commands) == ("group_stopped", Severity.WARNING, ())
-    assert "watch.groups" in answer.next_step.advice
+    assert (answer.key, answer.severity, answer.next_step.command_lines) == (
+        "group_stopped",
+        Severity.WARNING,
+        (),
+    )
+    assert "watch.groups" in str(answer.next_step.advice)

@@ -11,6 +11,7 @@ import pytest
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.findings import Severity
 from outbox_pipeline.reconciliation import Outcome, OutcomeCount, ReasonCode
+from outbox_pipeline.reconciliation.status import Awaited
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.output import document, stages
 from outbox_pipeline.watch.run.gap_memory import GapMemory
@@ -54,7 +55,7 @@ def test_a_changed_table_include_list_is_critical_and_comes_with_a_fix() -> None
     assert answer.key == "configuration_drift"
     assert answer.severity is Severity.CRITICAL
     assert r"table.include.list is public\.other, but should be public\.outbox" in answer.cause
-    register, recover = answer.next_step.commands
+    register, recover = answer.next_step.command_lines
     assert register.startswith("outboxctl connectors register shop --accept-change --replaces ")
     assert recover == "outboxctl recover"
 
@@ -115,7 +116,7 @@ def test_status_shows_the_heartbeat_latency() -> None:
         ({"unavailable": "no SELECT"}, "delivery cannot be verified: no SELECT"),
         ({"compared_until": None}, "some events have not been verified in Kafka yet"),
         (
-            {"compared_until": NOW - 25, "in_flight": 2, "waiting_for": "the publisher"},
+            {"compared_until": NOW - 25, "in_flight": 2, "awaited": Awaited.PUBLISHER},
             "from the last 25 s have not been verified in Kafka yet (2 in flight). "
             "Verification is waiting for the publisher",
         ),
@@ -183,7 +184,7 @@ def test_fix_for_missing_events_repairs_a_rewound_outbox_sequence_before_running
     stopped = with_reconciliation(
         HEALTHY, missing=3, groups=groups, unavailable="set back", repair=("psql -c x",)
     )
-    assert verdict(stopped).next_step.commands == ("psql -c x", "outboxctl recover")
+    assert verdict(stopped).next_step.command_lines == ("psql -c x", "outboxctl recover")
 
 
 @pytest.mark.parametrize(("without_row", "step"), [(2, "outboxctl recover"), (3, "outboxctl write-off")])

@@ -39,7 +39,7 @@ def test_pipeline_can_be_healthy_without_access_to_the_stored_offset(setup: Setu
 
 def test_recover_is_suggested_for_a_missing_slot_when_the_stored_offset_is_unknown(setup: Setup) -> None:
     answer = verdict(setup(with_postgres(HEALTHY, slots=())))
-    assert (answer.key, answer.next_step.commands) == ("slot_missing", ("outboxctl recover",))
+    assert (answer.key, answer.next_step.command_lines) == ("slot_missing", ("outboxctl recover",))
 
 
 def test_stalled_delivery_is_detected_from_topics_when_the_stored_offset_is_unknown(setup: Setup) -> None:

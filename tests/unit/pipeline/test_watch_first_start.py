@@ -61,8 +61,8 @@ def test_suggested_grant_does_not_embed_the_role_name_from_the_connector_config(
     down = with_connect(with_postgres(samples.down(TABLES), problems=lacking(privileges)), offset_type=None)
 
     step = verdict(down).next_step
-    assert "from the connector's configuration, so review" in step.advice
-    assert "CONNECTOR_ROLE=reporting" in step.advice
+    assert "from the connector's configuration, so review" in str(step.advice)
+    assert "CONNECTOR_ROLE=reporting" in str(step.advice)
     assert "reporting" not in step.command_line
 
 
@@ -120,7 +120,7 @@ def test_first_status_run_detects_missing_heartbeats_from_an_old_offset(age: int
     quiet = with_connect(quiet, offset_at=samples.NOW - age)
     answer = verdict(quiet, later(quiet, 2))
     assert answer.key == key
-    assert ("heartbeat.action.query" in answer.next_step.advice) is (key == "heartbeat_missing")
+    assert ("heartbeat.action.query" in str(answer.next_step.advice)) is (key == "heartbeat_missing")
 
 
 @pytest.mark.parametrize("limit_mib", [256, 2048])
@@ -151,7 +151,7 @@ def test_status_notes_when_it_could_not_check_for_a_second_connector_on_the_slot
 def test_exhausted_wal_senders_are_reported_as_the_cause_of_a_down_connector() -> None:
     answer = verdict(samples.with_server(samples.down(TABLES), free_wal_senders=0))
     assert "max_wal_senders" in answer.cause
-    assert answer.next_step.commands[-1].endswith("restart --failed"), "the task may fail a moment later"
+    assert answer.next_step.command_lines[-1].endswith("restart --failed"), "the task may fail a moment later"
 
 
 def test_status_notes_that_tolerating_all_errors_drops_records_silently() -> None:

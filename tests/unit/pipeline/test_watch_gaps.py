@@ -140,7 +140,7 @@ def test_data_loss_on_a_connector_without_an_outbox_is_reported_until_it_is_ackn
 
 def paste(shown: Verdict) -> int:
     """Run the printed write-off as if Kafka Connect had described the connector."""
-    (command,) = shown.next_step.commands
+    (command,) = shown.next_step.command_lines
     return write_off(*shlex.split(command)[4:])
 
 
@@ -203,7 +203,7 @@ def test_advice_for_an_unused_physical_slot_warns_about_the_standby() -> None:
     names = replace(TABLES.names, target=CommandTarget(("--slot", "standby"), capture=Capture.UNKNOWN))
     unread = with_slot(down(TABLES), kind="physical", plugin=None, database=None)
     step = remembering(replace(unread, names=names, connect=None), definition=OF_TABLES).next_step
-    assert "a standby may then have to be rebuilt" in step.advice
+    assert "a standby may then have to be rebuilt" in str(step.advice)
 
 
 def test_write_off_command_for_all_recorded_data_losses_requires_confirmation() -> None:

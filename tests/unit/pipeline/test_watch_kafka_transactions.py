@@ -25,7 +25,7 @@ def test_an_advancing_last_stable_offset_is_not_reported_as_a_hanging_transactio
 def test_fix_for_a_hanging_transaction_saves_irreplaceable_records_before_aborting() -> None:
     def programs(*, is_only_copy: bool) -> list[str]:
         sample = with_overdue_transactions(HEALTHY, replace(OVERDUE, is_only_copy=is_only_copy))
-        return [command.split()[0] for command in verdict(*lasting(sample)).next_step.commands]
+        return [command.split()[0] for command in verdict(*lasting(sample)).next_step.command_lines]
 
     assert programs(is_only_copy=False) == ["kafka-transactions.sh", "outboxctl"]
     assert programs(is_only_copy=True) == ["kafka-console-consumer.sh", "kafka-transactions.sh", "outboxctl"]

@@ -106,7 +106,7 @@ def test_status_prints_a_fix_shared_by_several_pipelines_only_once() -> None:
 
 
 def test_advice_for_a_consumer_group_without_members_does_not_call_it_stuck() -> None:
-    assert "stuck" not in verdict(*SAMPLES["group_stopped"]).next_step.advice
+    assert "stuck" not in str(verdict(*SAMPLES["group_stopped"]).next_step.advice)
 
 
 def test_a_long_error_is_printed_in_full_after_the_suggested_fix() -> None:
@@ -171,7 +171,7 @@ def test_another_slot_is_blamed_for_wal_growth_only_if_far_behind_and_not_advanc
 def test_an_abandoned_standby_slot_is_reported_for_a_relay_pipeline_too() -> None:
     answer = verdict(with_postgres(relayed(UNLIMITED), slots=(DEAD_STANDBY,)))
     assert answer.key == "wal_kept_by_other_slot"
-    assert "standby" in answer.next_step.advice
+    assert "standby" in str(answer.next_step.advice)
     assert verdict(with_postgres(relayed(HEALTHY), slots=(DEAD_STANDBY,))).severity is Severity.OK
 
 

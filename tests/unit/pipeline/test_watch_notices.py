@@ -14,6 +14,7 @@ import pytest
 
 from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.findings import NextStep
+from outbox_connectors.shared.text.shell import Command, outboxctl
 from outbox_pipeline.watch.output import notify
 from outbox_pipeline.watch.output.notify import Notice, NotificationState, decide
 from outbox_pipeline.watch.verdict import End, SecondsLeft, UnreachableSource, Verdict
@@ -201,7 +202,7 @@ def test_chat_notification_omits_a_suggested_command_that_escaping_would_corrupt
     webhook: tuple[str, list[bytes]], name: str
 ) -> None:
     url, got = webhook
-    step = NextStep("", (f"outboxctl connectors stop '{name}'", "outboxctl status"))
+    step = NextStep("", (Command(("outboxctl connectors stop", f"'{name}'")), outboxctl("status")))
     notify.post(url, notify.text(Notice(replace(STOPPED, next_step=step), None, False), "shop"))
     sent = json.loads(got[0])["text"]
     assert sent.endswith(f"run: `{step.command_line}`") if name == "a * b" else "connectors stop" not in sent

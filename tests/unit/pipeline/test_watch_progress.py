@@ -257,4 +257,4 @@ def test_changes_delayed_by_a_backlog_or_stalled_producer_are_not_reported_missi
 def test_a_change_that_a_running_connector_never_confirms_is_reported_as_possibly_lost() -> None:
     answer = verdict(look(0, 5, 5), *(look(at, 6, 5, wal=900) for at in range(5, 120, 10)))
     assert answer.key == "events_unknown"
-    assert "snapshot" not in answer.next_step.advice
+    assert "snapshot" not in str(answer.next_step.advice)

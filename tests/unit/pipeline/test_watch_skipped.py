@@ -129,13 +129,13 @@ def test_a_misspelt_name_in_the_connector_include_list_gets_a_did_you_mean_sugge
     properties: dict[str, str], meant: str | None
 ) -> None:
     (skipped,) = captured_table.skipped(captured(properties, ORDERS, table("shop.items")))
-    advice = skipped.finding.next_step.advice
+    advice = str(skipped.finding.next_step.advice)
     assert f"did you mean {meant}?" in advice if meant else "did you mean" not in advice
 
 
 def test_fix_for_unpublished_inserts_keeps_the_other_publication_operations() -> None:
     shared = with_postgres(HEALTHY, publication=replace(PUBLICATION, operations=["update"]))
-    repair = shlex.split(verdict(shared).next_step.commands[0])[-1]
+    repair = shlex.split(verdict(shared).next_step.command_lines[0])[-1]
     assert "SET (publish = 'insert, update'); " in repair
     assert "ARRAY['public.outbox']::regclass[]" in repair
 

@@ -366,7 +366,7 @@ def test_heartbeat_advice_bypasses_transformations_that_may_fail_on_heartbeats()
         "transforms": "u",
         "transforms.u.type": "io.debezium.transforms.ExtractNewRecordState",
     }
-    assert "predicate" not in step(unwrap).advice
+    assert "predicate" not in str(step(unwrap).advice)
     keyed = {**unwrap, "transforms": "u,k", "transforms.k.type": f"{OF_KAFKA}ValueToKey", "predicates": "x"}
     bypass = heartbeat_bypass(keyed, "s.beat")
     assert bypass == {
@@ -376,17 +376,17 @@ def test_heartbeat_advice_bypasses_transformations_that_may_fail_on_heartbeats()
         "transforms.k.predicate": "debezium_heartbeat",
         "transforms.k.negate": "true",
     }
-    assert 'transforms.k.negate="true"' in step(keyed).advice
+    assert 'transforms.k.negate="true"' in str(step(keyed).advice)
     assert heartbeat_bypass(keyed | bypass, "s.beat") == {}
     with_its_own = step({**keyed, "transforms.k.predicate": "x"})
-    assert "heartbeat.interval.ms" not in with_its_own.advice
+    assert "heartbeat.interval.ms" not in str(with_its_own.advice)
     assert not with_its_own.command_line
 
 
 def test_suggested_heartbeat_query_uses_insert_if_updates_are_not_published() -> None:
     finding = missing_heartbeat.check(live(operations=("insert",)))
     assert finding is not None
-    assert "; INSERT INTO" in finding.next_step.advice
+    assert "; INSERT INTO" in str(finding.next_step.advice)
     assert "GRANT SELECT, INSERT, DELETE" in finding.next_step.command_line
 
 

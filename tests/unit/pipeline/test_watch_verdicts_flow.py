@@ -55,8 +55,8 @@ def test_out_of_memory_failure_lists_both_possible_causes_with_their_fixes() -> 
     assert (answer.key, answer.severity) == ("task_failed", Severity.CRITICAL)
     assert "Either its heap is too small for the load, or one row" in answer.cause
     assert "fails at every start" not in answer.cause
-    assert " HEAP_OPTS" in answer.next_step.advice
-    assert "outboxctl recover" in answer.next_step.advice
+    assert " HEAP_OPTS" in str(answer.next_step.advice)
+    assert "outboxctl recover" in str(answer.next_step.advice)
 
 
 # --- frozen, looping, not acking ---------------------------------------------------------------

@@ -94,7 +94,7 @@ def test_a_relay_that_has_never_run_is_critical_with_advice_to_start_it() -> Non
     answer = verdict(with_relay(relayed(HEALTHY), replace(RELAY, stored=None, workers=0, held=frozenset())))
     assert answer.severity is Severity.CRITICAL
     assert answer.next_step is not None
-    assert answer.next_step.commands == ("outboxctl relay",)
+    assert answer.next_step.command_lines == ("outboxctl relay",)
 
 
 def test_a_share_of_the_outbox_left_without_a_relay_worker_is_reported() -> None:

@@ -186,8 +186,8 @@ def test_only_records_in_outbox_topics_are_evidence_of_delivery(
 
 def test_an_idle_outbox_without_a_definition_gets_advice_to_run_adopt_and_watch() -> None:
     answer = verdict(*(replace(sample, names=OBSERVED) for sample in growing(100, rows=0)))
-    assert answer.next_step.commands == ("outboxctl -f shop.yaml adopt --connector shop",)
-    assert "outboxctl -f shop.yaml watch" in answer.next_step.advice
+    assert answer.next_step.command_lines == ("outboxctl -f shop.yaml adopt --connector shop",)
+    assert "outboxctl -f shop.yaml watch" in str(answer.next_step.advice)
 
 
 OLD_LIFE = [later(with_connect(HEALTHY, offset_lsn=WAL, offset_at=NOW), at, wal=at) for at in (0, 30)]

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
+from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable, UsageError
 
 if TYPE_CHECKING:
     from confluent_kafka import KafkaError
@@ -192,20 +192,11 @@ OTHER_NAMES: Final[dict[str, str]] = {
 _WITH_PASSWORD: Final = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 
 
-@dataclass(frozen=True, slots=True)
-class PropertyProblem:
-    """An invalid Kafka client property, with an explanation and a remedy.
+def find_problem(properties: Mapping[str, Any], assign: str = ": ") -> UsageError | None:
+    """Return an error for the first invalid property of a Kafka client, or None. Performs no I/O.
 
-    The property's value is omitted because it may be a secret.
-    """
-
-    key: str
-    problem: str
-    remedy: str
-
-
-def find_problem(properties: Mapping[str, Any]) -> PropertyProblem | None:
-    """Return the first problem found in a Kafka client's properties, or None. Performs no I/O.
+    The error's `where` is the property's key. Its value is omitted because it may be a secret. `assign`
+    separates a key from its value in the remedy.
 
     If security.protocol does not select SASL, librdkafka ignores all sasl.* properties and connects without
     logging in. If sasl.mechanism is missing, it uses GSSAPI, which its Python wheels do not support (see
@@ -213,7 +204,7 @@ def find_problem(properties: Mapping[str, Any]) -> PropertyProblem | None:
     """
     for key in properties:
         if key in OTHER_NAMES:
-            return PropertyProblem(key, "is not a property of librdkafka", OTHER_NAMES[key])
+            return UsageError("is not a property of librdkafka", where=key, remedy=OTHER_NAMES[key])
 
     given = {key: str(value) for key, value in properties.items() if value not in (None, "")}
     sasl = [key for key in given if key.startswith("sasl.")]
@@ -223,13 +214,15 @@ def find_problem(properties: Mapping[str, Any]) -> PropertyProblem | None:
     if sasl and "sasl" not in protocol:
         have = f"security.protocol={protocol}" if protocol else "no security.protocol"
         problem = f"has no effect with {have}: the client connects without logging in"
-        return PropertyProblem(sasl[0], problem, "add security.protocol: SASL_SSL")
+        return UsageError(problem, where=sasl[0], remedy=f"add security.protocol{assign}SASL_SSL")
     if "sasl.username" in given and not mechanism:
         problem = "is given without sasl.mechanism: the client would try GSSAPI, which ignores it"
-        return PropertyProblem("sasl.username", problem, "add sasl.mechanism: PLAIN, or SCRAM-SHA-512")
+        return UsageError(
+            problem, where="sasl.username", remedy=f"add sasl.mechanism{assign}PLAIN, or SCRAM-SHA-512"
+        )
     if mechanism.upper() in _WITH_PASSWORD:
         for key in ("sasl.username", "sasl.password"):
             if key not in given:
                 chosen = next(name for name in sasl if name.startswith("sasl.mechanism"))
-                return PropertyProblem(chosen, f"needs {key}, which is missing", f"add {key}")
+                return UsageError(f"needs {key}, which is missing", where=chosen, remedy=f"add {key}")
     return None

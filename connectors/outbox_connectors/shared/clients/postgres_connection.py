@@ -151,6 +151,7 @@ _REJECTIONS: Final = (
     ("permission denied for ", AccessDenied),
 )
 # psycopg's own message; it contains None if the host came from PGHOST.
+NO_SUCH_OBJECT: Final = "no_such_object"  # the code of an error about an unknown database or role
 _UNRESOLVED: Final = re.compile(r"failed to resolve host (?:None|'[^']*'): (?:\[Errno -?\d+\] )?([^;]*)")
 
 
@@ -164,7 +165,8 @@ def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise:
     lines = dict.fromkeys(" ".join(line.split()) for line in message.splitlines() if line.strip())
     problem = _UNRESOLVED.sub(r"the host's name cannot be resolved: \1", "; ".join(lines))
     remedy = next((advice for part, advice in _REMEDIES if part in problem), otherwise)
-    return _kind(problem)(problem, where=where, remedy=remedy.format(dsn=dsn, database=database))
+    code = NO_SUCH_OBJECT if "does not exist" in message else ""
+    return _kind(problem)(problem, where=where, remedy=remedy.format(dsn=dsn, database=database), code=code)
 
 
 def _kind(problem: str) -> type[Unreachable]:

@@ -10,14 +10,12 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Final
 
-from outbox_connectors.shared.text.shell import MAX_COMMAND_BYTES, PROGRAMS
+from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.text.shell import MAX_COMMAND_BYTES, Command, Sentence
 
 MAX_LOGGED_BYTES: Final = 8000
 _MAX_STEP_BYTES: Final = MAX_COMMAND_BYTES + 3000  # with its advice
-# The start of something that a user may paste: a program, a shell assignment or an SQL statement.
-_COMMAND: Final = re.compile(
-    rf"\b(?:{PROGRAMS} |[A-Z_]{{4,30}}=|(?:ALTER|BEGIN;|CREATE|DROP|GRANT|REVOKE|SELECT) )"
-)
+_MAX_LINE_BYTES: Final = _MAX_STEP_BYTES + 2 * MAX_LOGGED_BYTES  # with a problem and its place
 _BEYOND_ASCII = re.compile(r"[^\x00-\x7e]")
 
 
@@ -35,7 +33,7 @@ def escaped(text: str) -> str:
 def excerpt(text: str, limit: int = MAX_LOGGED_BYTES) -> str:
     """Escape `text` and shorten it to at most `limit` bytes by removing the middle.
 
-    Use this for a value, such as a name or a server's error. A message needs `excerpt_message`.
+    Use this for a value, such as a name or a server's error. Text that may contain a command needs `whole`.
     """
     start = escaped(text[: limit + 1]).encode()
     if len(start) <= limit:
@@ -45,20 +43,24 @@ def excerpt(text: str, limit: int = MAX_LOGGED_BYTES) -> str:
     return (start[: limit - len(note) - len(end)] + note + end).decode(errors="ignore")
 
 
-def excerpt_message(text: str) -> str:
-    """Escape and shorten a message, keeping the commands in it whole or leaving them out.
+def whole(text: str, limit: int = _MAX_LINE_BYTES) -> str:
+    """Escape text that may contain a command. It is never cut, but left out if it is far too long.
 
-    A part of a command can do something else than the whole, and a name in it can lose its quotes. So only
-    the text before the first command is shortened. The rest is omitted entirely if it is too long.
+    A part of a command can do something else than the whole, and a name in it can lose its quotes.
     """
-    command = _COMMAND.search(text)
-    if command is None:
-        return excerpt(text)
+    if len(text) > limit or len((shown := escaped(text)).encode()) > limit:
+        return f"[{len(text):,} characters omitted]"
+    return shown
 
-    rest = text[command.start() :]
-    if len(rest) > _MAX_STEP_BYTES or len((whole := escaped(rest)).encode()) > _MAX_STEP_BYTES:
-        whole = f"[{len(rest):,} characters omitted]"
-    return excerpt(text[: command.start()]) + whole
+
+def error_lines(error: OutboxError) -> list[str]:
+    """Return `error.lines`, escaped. The problem and its place are shortened, but not the remedies."""
+    return OutboxError(
+        excerpt(unwrap_lines(error.problem)),
+        where=excerpt(unwrap_lines(error.where)),
+        remedy=whole(unwrap_lines(error.remedy), _MAX_STEP_BYTES),
+        choices=[whole(choice, _MAX_STEP_BYTES) for choice in error.choices],
+    ).lines
 
 
 def unwrap_lines(text: str) -> str:
@@ -77,22 +79,42 @@ def _json_character(match: re.Match[str]) -> str:
 
 
 def escape_log_record(record: logging.LogRecord) -> bool:
-    """Escape and truncate a log record's message and traceback."""
+    """Escape and shorten a log record's message and traceback.
+
+    An argument that is a command, a `Sentence` or an `OutboxError` keeps its commands whole.
+    """
     try:
         message = record.getMessage()
+        safe = _with_whole_commands(record) or excerpt(message)
     except Exception:  # a filter must not raise; the handler reports this when it formats the record
         return True
-    if (safe := excerpt_message(message)) != message:
-        record.msg = safe
-        record.args = ()
-    if record.exc_info and record.exc_info[1] is not None and not record.exc_text:
-        record.exc_text = traceback_text(record.exc_info[1], record.exc_info[2])
+    if safe != message:
+        record.msg = "%s"
+        record.args = (Sentence((safe,)),)  # so that a second filter does not shorten it again
+
+    if record.exc_info and (error := record.exc_info[1]) is not None and not record.exc_text:
+        has_remedy = isinstance(error, OutboxError) and bool(error.remedy or error.choices)
+        record.exc_text = traceback_text(error, record.exc_info[2], whole if has_remedy else excerpt)
     return True
 
 
-def traceback_text(
-    error: BaseException, trace: TracebackType | None, shorten: Callable[[str], str] = excerpt_message
-) -> str:
+def _with_whole_commands(record: logging.LogRecord) -> str | None:
+    """Return the message with only its other arguments shortened, or None if no argument has commands."""
+    arguments = record.args if isinstance(record.args, tuple) else ()
+    if not any(isinstance(one, Command | Sentence | OutboxError) for one in arguments):
+        return None
+    return escaped(str(record.msg) % tuple(map(_shown, arguments)))
+
+
+def _shown(argument: object) -> object:
+    if isinstance(argument, OutboxError):
+        return "\n".join(error_lines(argument))
+    if isinstance(argument, Command | Sentence):
+        return whole(str(argument), _MAX_STEP_BYTES)
+    return argument if len(str(argument)) <= MAX_LOGGED_BYTES else excerpt(str(argument))
+
+
+def traceback_text(error: BaseException, trace: TracebackType | None, shorten: Callable[[str], str]) -> str:
     """Format a traceback with each exception message on a single, shortened line.
 
     Every line is indented, so that it cannot be mistaken for a log entry.

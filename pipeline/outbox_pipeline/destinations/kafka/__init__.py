@@ -15,6 +15,7 @@ from outbox_connectors.definition import USUAL_REPLICAS, Definition, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import OutboxEvent
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import Sentence
 from outbox_pipeline.destinations.kafka import event_topics, progress
 from outbox_pipeline.destinations.kafka.outages import OutageMonitor, reach_brokers
 from outbox_pipeline.destinations.kafka.producers import KafkaProducer, TopicLimits
@@ -41,7 +42,7 @@ _UNDECLARED = "kafka.aggregates does not list it, so it may belong to another pi
 class KafkaDestination(Destination):
     """Publishes to Kafka, and manages the event topics and the progress topic."""
 
-    unsupported: ClassVar[Mapping[str, str]] = {}
+    unsupported: ClassVar[Mapping[str, str | Sentence]] = {}
 
     def steps(self, stripes: int, *, add_partitions: bool, has_publisher: bool) -> Iterator[ProvisioningStep]:
         kafka, name = self.definition.kafka, relay_names(self.definition).progress_topic

@@ -24,11 +24,12 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import Command, outboxctl
 from outbox_pipeline.servers import postgres, time_limits
 from outbox_pipeline.servers.kafka import open_administrator, topics
 from outbox_pipeline.servers.kafka.topic_reader import Reader, topic_pattern
 from outbox_pipeline.servers.kafka.topics import TopicState
-from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
+from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.postgres import outbox_shape
 from outbox_pipeline.servers.state.relay_names import relay_names
 
@@ -74,9 +75,10 @@ def plan(
     narrowing = [change for change in config if _narrows(change, live)]
     changes = list(config)
     if live.partitions < spec.partitions:
-        changes.insert(0, FieldChange("partitions", str(live.partitions), str(spec.partitions)))
+        have, want = str(live.partitions), str(spec.partitions)
+        changes.insert(0, FieldChange("partitions", have, want, ChangeKind.PARTITION_COUNT))
         if not add_partitions:
-            add = "outboxctl apply --add-partitions" if advise_apply else _add_partitions_command(spec)
+            add = outboxctl("apply --add-partitions") if advise_apply else _add_partitions_command(spec)
             return blocked(
                 KIND,
                 spec.name,
@@ -92,7 +94,7 @@ def plan(
             "kafka-configs.sh --bootstrap-server {} --alter --topic {} --add-config {}",
             _SERVERS,
             spec.name,
-            f"{first.field}=[{first.want}]" if "," in first.want else f"{first.field}={first.want}",
+            f"{first.subject}=[{first.want}]" if "," in first.want else f"{first.subject}={first.want}",
         )
         return blocked(
             KIND,
@@ -109,12 +111,12 @@ def plan(
         spec.name,
         State.DIFFERENT,
         changes=tuple(changes),
-        statement=_statement(spec, {change.field: change.want for change in config}),
+        statement=_statement(spec, {change.subject: change.want for change in config}),
         warnings=warnings,
     )
 
 
-def _add_partitions_command(spec: TopicSpec) -> str:
+def _add_partitions_command(spec: TopicSpec) -> Command:
     return shell.command(
         "kafka-topics.sh --bootstrap-server {} --alter --topic {} --partitions {}",
         _SERVERS,
@@ -158,10 +160,12 @@ def _requested_changes(plans: Iterable[ObjectPlan]) -> tuple[dict[str, int], dic
     counts: dict[str, int] = {}
     properties: dict[str, dict[str, str]] = {}
     for planned in plans:
-        fields = {change.field: change.want for change in planned.changes}
-        if "partitions" in fields:
-            counts[planned.name] = int(fields.pop("partitions"))
-        properties[planned.name] = fields
+        properties[planned.name] = {}
+        for change in planned.changes:
+            if change.kind is ChangeKind.PARTITION_COUNT:
+                counts[planned.name] = int(change.want)
+            else:
+                properties[planned.name][change.subject] = change.want
     return counts, properties
 
 
@@ -180,10 +184,10 @@ def _config(live: TopicState, spec: TopicSpec) -> Iterator[FieldChange]:
     for name, want in spec.config.items():
         have = live.config.get(name)
         if have is None or _parsed(have) != _parsed(want):
-            yield FieldChange(name, "not set" if have is None else have, want)
+            yield FieldChange.of_property(name, "not set" if have is None else have, want)
     limit = live.config.get("max.message.bytes")
     if "max.message.bytes" not in spec.config and limit and int(limit) < DEFAULT_TOPIC_LIMIT_BYTES:
-        yield FieldChange("max.message.bytes", limit, str(DEFAULT_TOPIC_LIMIT_BYTES))
+        yield FieldChange.of_property("max.message.bytes", limit, str(DEFAULT_TOPIC_LIMIT_BYTES))
 
 
 def _parsed(value: str) -> frozenset[Decimal | str]:
@@ -193,9 +197,9 @@ def _parsed(value: str) -> frozenset[Decimal | str]:
 
 
 def _narrows(change: FieldChange, live: TopicState) -> bool:
-    if change.field in _NARROWED_BY_CHANGE:
+    if change.subject in _NARROWED_BY_CHANGE:
         return True
-    if change.field not in _NARROWED_BY_LESS or change.field not in live.config:
+    if change.subject not in _NARROWED_BY_LESS or change.subject not in live.config:
         return False
     have, want = int(change.have), int(change.want)
     return want >= 0 and (have < 0 or want < have)  # -1 means unlimited
@@ -357,7 +361,7 @@ def _insync_findings(states: Sequence[TopicState]) -> Iterator[Finding]:
         return
     cause = f"min.insync.replicas requires every replica of {_listed(strict)}: a broker failure stops writes"
     step = (
-        "set min.insync.replicas to 2 in the definition and run outboxctl apply. For a topic that is "
+        f"set min.insync.replicas to 2 in the definition and run {outboxctl('apply')}. For a topic that is "
         "not in the definition, use kafka-configs.sh"
     )
     if any(topic.replication_factor == 2 for topic in strict):  # a lower value would risk acknowledged events

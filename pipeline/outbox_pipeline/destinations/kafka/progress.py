@@ -17,6 +17,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed
 from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.destinations.kafka.producers import CLIENT_DEFAULTS
 from outbox_pipeline.destinations.protocol import PROGRESS_DELAY_SECONDS, ProgressRecord
 from outbox_pipeline.servers import OnProgress
@@ -27,7 +28,9 @@ READ_SECONDS: Final = 5.0
 _LAST_RECORDS: Final = -2010  # librdkafka's RD_KAFKA_OFFSET_TAIL(10)
 _RECORD: Final = re.compile(rb"(-?[0-9]{1,19}) (.{1,500})")
 _NEEDS_SET_UP: Final = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.TOPIC_AUTHORIZATION_FAILED)
-_REMEDY: Final = "run outboxctl relay --init, and check that the relay may read and write this topic"
+_REMEDY: Final = sentence(
+    "run {}, and check that the relay may read and write this topic", outboxctl("relay --init")
+)
 
 
 class ProgressWriter:
@@ -89,7 +92,7 @@ def read(definition: Definition) -> dict[int, list[ProgressRecord]]:
         except KafkaException as error:
             reason = error.args[0]
             remedy = _REMEDY if reason.code() in _NEEDS_SET_UP else "check that Kafka is running"
-            raise Failed(reason.str(), where=f"topic {names.progress_topic}", remedy=remedy) from None
+            raise Failed(reason.str(), where=f"topic {names.progress_topic}", remedy=str(remedy)) from None
 
 
 def _read_last_records(consumer: Consumer, name: str) -> dict[int, list[ProgressRecord]]:

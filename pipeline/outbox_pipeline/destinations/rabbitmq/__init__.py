@@ -17,6 +17,7 @@ from outbox_connectors.errors import UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import OutboxEvent
 from outbox_connectors.shared.clients.local_host import is_local
+from outbox_connectors.shared.text.shell import Sentence, outboxctl, sentence
 from outbox_pipeline.destinations.protocol import (
     NEED_KAFKA,
     Destination,
@@ -32,10 +33,11 @@ from outbox_pipeline.servers.plan import ProvisioningStep, RemovalStep
 class RabbitMQDestination(Destination):
     """Publishes to a RabbitMQ exchange."""
 
-    unsupported: ClassVar[Mapping[str, str]] = {
+    unsupported: ClassVar[Mapping[str, str | Sentence]] = {
         **NEED_KAFKA,
-        "write-off": "to discard rows that RabbitMQ rejects, "
-        "see outboxctl dead-letters outbox discard --help",
+        "write-off": sentence(
+            "to discard rows that RabbitMQ rejects, see {}", outboxctl("dead-letters outbox discard --help")
+        ),
         "tail": "look at a queue in RabbitMQ's management UI",
     }
 

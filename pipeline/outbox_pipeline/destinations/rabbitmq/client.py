@@ -25,11 +25,11 @@ from outbox_connectors.shared.service.metrics import (
     readings_by,
 )
 from outbox_connectors.shared.text.formatting import count
+from outbox_connectors.shared.text.shell import command, outboxctl
 from outbox_pipeline.connect.transport import TimedSession, read_limited_content
 from outbox_pipeline.destinations.protocol import DestinationSample, Part
 from outbox_pipeline.servers import time_limits
-from outbox_pipeline.servers.plan import ObjectPlan, Removal, State, StillUsed, blocked, removal_of
-from outbox_pipeline.servers.postgres.positions import APPLY
+from outbox_pipeline.servers.plan import APPLY, ObjectPlan, Removal, State, StillUsed, blocked, removal_of
 
 CLIENT_ERRORS: Final = (exceptions.AMQPError, AMQPConnectorException, OSError)
 
@@ -90,7 +90,7 @@ def failure(error: BaseException, broker: RabbitMQ) -> Unreachable:
         return AccessDenied(cause.reply_text, where=where, remedy=remedy)
     if isinstance(cause, ssl.SSLError) and not isinstance(cause, ssl.SSLEOFError):
         remedy = "check relay.ca_file, relay.cert_file, and the host and port in relay.url"
-        return Unreachable(f"TLS failed: {cause}", where=where, remedy=remedy)
+        return Unreachable(f"TLS failed: {cause}", where=where, remedy=remedy, code="tls")
     remedy = "check relay.url and that the broker is running"
     return Unreachable(f"no connection: {_reason(cause)}", where=where, remedy=remedy)
 
@@ -98,7 +98,7 @@ def failure(error: BaseException, broker: RabbitMQ) -> Unreachable:
 def _closed_channel(cause: exceptions.ChannelClosedByBroker, broker: RabbitMQ) -> Unreachable:
     where = str(broker)
     if cause.reply_code == spec.NOT_FOUND:
-        create = "run outboxctl apply" if broker.declare else "create it"
+        create = f"run {outboxctl('apply')}" if broker.declare else "create it"
         remedy = f"stop any running relay, then {create} and bind the queues before you start a relay"
         return ExchangeMissing(f"exchange {broker.exchange} does not exist", where=where, remedy=remedy)
     if cause.reply_code == spec.ACCESS_REFUSED:
@@ -107,7 +107,9 @@ def _closed_channel(cause: exceptions.ChannelClosedByBroker, broker: RabbitMQ) -
             "permission)"
         )
         return AccessDenied(cause.reply_text, where=where, remedy=remedy)
-    return Unreachable(f"closed the channel: {cause.reply_text}", where=where, remedy="see RabbitMQ's log")
+    return Unreachable(
+        f"closed the channel: {cause.reply_text}", where=where, remedy="see RabbitMQ's log", code="channel"
+    )
 
 
 def _root_cause(error: BaseException) -> BaseException:
@@ -135,7 +137,7 @@ _ALARM: Final = Finding(
     "a memory or disk alarm of RabbitMQ blocks all publishers",
     NextStep(
         "free up memory or disk space; the relay resumes once the alarm clears",
-        ("rabbitmq-diagnostics alarms",),
+        (command("rabbitmq-diagnostics alarms"),),
     ),
 )
 

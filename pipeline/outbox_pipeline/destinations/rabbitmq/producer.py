@@ -30,6 +30,7 @@ import pika
 from pika import spec
 from pika.adapters.select_connection import IOLoop
 from pika.channel import Channel
+from pika.exceptions import ChannelClosed
 
 from outbox_connectors.definition import RabbitMQ
 from outbox_connectors.errors import DefinitionError, Failed, Unreachable
@@ -148,14 +149,17 @@ class _ConfirmChannel:
             confirms.delivered.update(one for one in ids if one not in confirms.undeliverable)
         else:
             remedy = "look for a bound queue that is full or unavailable"
-            confirms.error = Unreachable("rejects messages (nack)", where=str(self._broker), remedy=remedy)
+            confirms.error = Unreachable(
+                "rejects messages (nack)", where=str(self._broker), remedy=remedy, code="nack"
+            )
         self.progress_at = time.monotonic()
         if not self._unconfirmed and self._written == len(self._messages):
             self._complete(confirms.error)
 
     def _on_close(self, _: Channel, reason: BaseException) -> None:
         error = failure(reason, self._broker)
-        if self._confirms is not None and (found := _TOO_LARGE.search(error.problem)):
+        reply = reason.reply_text if isinstance(reason, ChannelClosed) else ""
+        if self._confirms is not None and (found := _TOO_LARGE.search(reply)):
             limit = int(found[1])
             self._confirms.undeliverable |= {
                 one.message_id: f"the body has {len(one.body):,} bytes, max_message_size is {limit:,}"
@@ -230,7 +234,9 @@ class ConfirmingConnection:
     def _publish(self, number: int, messages: Sequence[AmqpMessage], confirms: Confirms) -> None:
         channel = self._channels.get(number)
         if channel is not None and channel.busy:
-            channel.fail(Unreachable("unconfirmed messages are sent again", where=str(self._broker)))
+            channel.fail(
+                Unreachable("unconfirmed messages are sent again", where=str(self._broker), code="resent")
+            )
         if channel is not None and not channel.failed:
             channel.publish(messages, confirms)
             return
@@ -245,7 +251,7 @@ class ConfirmingConnection:
         try:
             settings = parameters(self._broker, self._name)
         except DefinitionError as error:  # the files were readable at startup, so a rotation may be under way
-            self._fail_all(Unreachable(error.problem, where=error.where, remedy=error.remedy))
+            self._fail_all(Unreachable(error.problem, where=error.where, remedy=error.remedy, code="files"))
             return
         self._connection = pika.SelectConnection(
             settings, self._on_open, self._on_close, self._on_close, custom_ioloop=self._loop
@@ -284,7 +290,7 @@ class ConfirmingConnection:
                 channel.progress_at = now
             elif channel.busy and now - channel.progress_at > limit:
                 problem, remedy = f"no confirm for {limit:g} s", "check that every bound queue has a leader"
-                channel.fail(Unreachable(problem, where=str(self._broker), remedy=remedy))
+                channel.fail(Unreachable(problem, where=str(self._broker), remedy=remedy, code="no_confirm"))
         self._loop.call_later(CHECK_SECONDS, self._fail_overdue)
 
 
@@ -295,7 +301,7 @@ class SharedExchange:
         self.broker = broker
         self.connection = ConfirmingConnection(broker, f"outboxctl relay {pipeline}", on_progress)
         self._on_progress = on_progress
-        self._problems: dict[int, str] = {}
+        self._problems: dict[int, tuple[type[Unreachable], str]] = {}
         self._lock = Lock()
         self._client, self._client_lock = ExchangeClient(broker), Lock()
         self._next_queue_check = 0.0
@@ -315,12 +321,12 @@ class SharedExchange:
     def report_failure(self, stripe: int, error: Unreachable) -> None:
         """Record a stripe's error, and print it unless the same problem has already been reported.
 
-        Two errors count as the same problem if they have the same `remedy` text.
+        Two errors count as the same problem if they have the same class and code.
         """
         with self._lock:
-            if error.remedy not in self._problems.values():
+            if (kind := (type(error), error.code)) not in self._problems.values():
                 self._on_progress(f"{error}; the rows wait in the outbox")
-            self._problems[stripe] = error.remedy
+            self._problems[stripe] = kind
 
     def report_success(self, stripe: int) -> None:
         with self._lock:

@@ -12,6 +12,7 @@ from django.db import connections, transaction
 from psycopg.pq import Format
 
 from outbox_connectors.errors import AccessDenied, Failed
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.failures import administration, dead_letter, parked
 from outbox_consumers.failures.dead_letter import PARKED, DeadLetterFilter
 from outbox_pipeline.frameworks.django import tables
@@ -70,7 +71,8 @@ def open_events(alias: str, table: str, kind: str) -> Iterator[FailedEvents]:
     except psycopg.errors.UndefinedTable:
         raise Failed(f"the tables of the inbox {table} are missing", remedy="run manage.py migrate") from None
     except psycopg.errors.InsufficientPrivilege as error:
-        remedy = "run outboxctl inbox init --grant <the project's role>"
+        grant = outboxctl("inbox init --grant <the project's role>")
+        remedy = f"run {grant}"
         raise AccessDenied(str(error).splitlines()[0], remedy=remedy) from None
     except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
         raise Failed("a selected event is in use, so nothing was changed", remedy="try again") from None

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from outbox_connectors import checks
+from outbox_connectors.checks.codes import Trait, has_trait
 from outbox_connectors.checks.value_rules import EXPECTATIONS
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View, passes_filters
@@ -28,13 +29,13 @@ from outbox_connectors.definition import HEARTBEAT_ROUTER, Definition, Encoding
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, FindingKind
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_connectors.value_types import TOPIC_PLACEHOLDER
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.servers.postgres.auxiliary_tables import SUFFIXES
 
 _DELEGATE: Final = "value.converter.delegate.converter.type"
 _PREDICATE: Final = "isNoHeartbeat"
-_SKIP_ROWS: Final = ("errors_tolerance", "event_failures", "conversion_failures")
 _NOW_STOPS: Final = (
     "; after the change, a failing row stops the task, so first check the worker's log for such rows"
 )
@@ -75,7 +76,9 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
     `definition` describes the connector as it is now, before any of these changes.
     """
     found = [
-        Correction(one.code, one.cause + _NOW_STOPS * (one.code in _SKIP_ROWS), _SAFE_VALUES[one.code])
+        Correction(
+            one.code, one.cause + _NOW_STOPS * has_trait(one, Trait.DROPS_ROWS), _SAFE_VALUES[one.code]
+        )
         for one in findings(survey, survey.connector.config)
         if one.kind is FindingKind.LOSES_EVENTS and one.code in _SAFE_VALUES
     ]
@@ -231,8 +234,8 @@ def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correct
         yield Correction("no_canary", cause, properties)
         return
     cause = (
-        "the slot does not advance while the outbox is idle, so WAL grows until the slot is lost or the "
-        "disk is full; after this change, outboxctl watch sends heartbeats that advance the slot"
+        "the slot does not advance while the outbox is idle, so WAL grows until the slot is lost or the disk "
+        f"is full; after this change, {outboxctl('watch')} sends heartbeats that advance the slot"
     )
     yield Correction("no_heartbeat", cause, properties)
 
@@ -262,7 +265,8 @@ def refuse_own_tables(survey: Survey, definition: Definition) -> None:
     if fails_on_heartbeats or any(_own_tables(survey)):
         tables = ",".join(pattern(str(table)) for table in survey.captured)
         raise Refused(
-            f"would capture the tables that outboxctl apply creates next to {survey.table_name}, and fail",
+            f"would capture the tables that {outboxctl('apply')} creates next to {survey.table_name}, and "
+            "fail",
             where=f"connector {survey.connector.name}",
             remedy=f"set table.include.list={tables} and remove table.exclude.list, both in the connector's "
             "service and in the file. Then run adopt again",

@@ -164,7 +164,7 @@ def server_access(
             remedy="add bootstrap.servers, or set OUTBOX_KAFKA_BOOTSTRAP",
         )
     if (found := kafka_refusals.find_problem(client)) is not None:
-        raise UsageError(f"{found.key} {found.problem}", where=str(properties), remedy=found.remedy)
+        raise UsageError(f"{found.where} {found.problem}", where=str(properties), remedy=found.remedy)
     secrets: dict[str, str] = {}
 
     def written(system: str, key: str, value: str) -> str | Variable:

@@ -18,6 +18,7 @@ from outbox_connectors.definition_file import loading
 from outbox_connectors.definition_file.connect_login import URL_VARIABLE
 from outbox_connectors.definition_file.loading import DefinitionSet
 from outbox_connectors.errors import AccessDenied, Failed, LoginFailed, OutboxError, Unreachable, UsageError
+from outbox_connectors.shared.clients.postgres_connection import NO_SUCH_OBJECT
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql
@@ -383,7 +384,7 @@ def _open_any_database(login: Secret) -> Connection:
     try:
         return _open_session(login, None)
     except Unreachable as error:
-        if "does not exist" not in error.problem:
+        if error.code != NO_SUCH_OBJECT:
             raise
         return _open_session(login, "postgres")
 

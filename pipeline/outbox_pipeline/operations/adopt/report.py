@@ -12,6 +12,7 @@ from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
@@ -123,7 +124,7 @@ def _find_code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator
                 FOREIGN_CODE,
                 Severity.CRITICAL,
                 f"{untrusted.object}: {untrusted.what}, which belongs to role {untrusted.owner}; with a "
-                "definition file, even outboxctl status may run that code with your privileges",
+                f"definition file, even {outboxctl('status')} may run that code with your privileges",
                 NextStep(
                     "review the code and make a superuser its owner, or run outboxctl as its current owner"
                 ),
@@ -139,7 +140,11 @@ def _left_to_service(planned: ObjectPlan, description: Description) -> Iterator[
     for correction in description.corrections:
         properties = ", ".join(f"{key}={value}" for key, value in correction.properties.items())
         step = NextStep(
-            f"after outboxctl apply, set these properties in the connector's service: {properties}"
+            sentence(
+                "after {}, set these properties in the connector's service: {}",
+                outboxctl("apply"),
+                properties,
+            )
         )
         yield Finding(correction.code, Severity.WARNING, correction.cause, step)
 
@@ -162,7 +167,7 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
     if planned.kind == tables.KIND and planned.warnings:  # they estimate how long writers are blocked
         causes["column position"] = "; ".join((usual, *planned.warnings))
     for change in planned.changes:
-        yield causes.get(change.field, usual), f"{title}: {change.field}: {change.have} -> {change.want}"
+        yield causes.get(change.subject, usual), f"{title}: {change.field}: {change.have} -> {change.want}"
 
 
 def _same(survey: Survey, definition: Definition, positions: offsets.Positions, equal: int) -> Iterator[str]:

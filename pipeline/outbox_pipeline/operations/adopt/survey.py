@@ -12,8 +12,8 @@ from outbox_connectors.connector.versions import ASSUMED, Version, topic_prefix
 from outbox_connectors.connector.wire_form import topic_template
 from outbox_connectors.definition import CaptureShard, Kafka, TableName
 from outbox_connectors.errors import Refused, UsageError
-from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.masking import holds_reference, is_secret
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.database_checks import captured_table
 from outbox_pipeline.operations import record_sample
@@ -121,7 +121,7 @@ def existing_connector(
         raise UsageError(
             "some properties contain ${...} references that only the Connect worker can resolve",
             where=where,
-            remedy="provide their values: " + shell.command("outboxctl adopt {}", options),
+            remedy=f"provide their values: {outboxctl('adopt {}', options)}",
         )
     return found
 
@@ -195,7 +195,7 @@ def _outbox_among(
         )
     if len(found) > 1:
         problem = f"it captures several outboxes: {', '.join(map(str, found))}"
-        adopt = shell.command("outboxctl adopt --connector {} --table SCHEMA.TABLE", connector.name)
+        adopt = outboxctl("adopt --connector {} --table SCHEMA.TABLE", connector.name)
         raise Refused(problem, where=where, remedy=f"choose one: {adopt}")
     return found[0]
 

@@ -24,6 +24,7 @@ from outbox_connectors.shared.clients.postgres_connection import (
 )
 from outbox_connectors.shared.clients.table_locks import TableBusy
 from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, time_limits
 from outbox_pipeline.servers.postgres import locks, logins, trust
@@ -271,7 +272,7 @@ def failure(
     if remedy is not None:
         return Failed(problem, where=where, remedy=remedy)
     if isinstance(error, psycopg.errors.UndefinedTable | psycopg.errors.UndefinedColumn):
-        return Failed(problem, where=where, remedy="run outboxctl plan to see what is missing")
+        return Failed(problem, where=where, remedy=f"run {outboxctl('plan')} to see what is missing")
     return Failed(problem, where=where, remedy="run the command with --debug to see a traceback")
 
 

@@ -16,15 +16,15 @@ from psycopg import sql
 from outbox_connectors.connector.config_view import FOLLOW_THE_SLOT
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import holds_reference
-from outbox_pipeline.servers.plan import FieldChange
+from outbox_connectors.shared.text.shell import Command, outboxctl
+from outbox_pipeline.servers.plan import APPLY, FieldChange
 from outbox_pipeline.servers.postgres import lsn
 from outbox_pipeline.servers.postgres.catalog import Sender, Slot
 from outbox_pipeline.servers.postgres.shell_commands import psql
 
 PLUGIN = "pgoutput"
 # recover stops the connector first: nothing may read the slot while slot and offset are rebuilt.
-RECOVER = "outboxctl recover"
-APPLY = "outboxctl apply"
+RECOVER = outboxctl("recover")
 RECOVERY = NextStep(
     "publish the missing events from the table; add --dry-run to preview the recovery",
     (RECOVER,),
@@ -203,7 +203,7 @@ def judge(state: SlotAndOffset) -> tuple[Finding, ...]:
     Debezium itself reports neither an invalidated slot nor an offset beyond the end of the WAL. It stays
     RUNNING while rows go undelivered.
     """
-    findings = sorted(_findings(state), key=lambda finding: -list(Severity).index(finding.severity))
+    findings = sorted(_findings(state), key=lambda finding: -finding.severity.rank)
     return tuple(findings) or (_resumes(state),)
 
 
@@ -277,7 +277,7 @@ def _foreign(name: str, changes: tuple[FieldChange, ...]) -> Finding:
     )
 
 
-def show_slot(name: str) -> str:
+def show_slot(name: str) -> Command:
     """Return the read-only command that shows a slot."""
     return psql(_SLOT.replace("$1", sql.Literal(name).as_string(None).strip()))
 
@@ -325,7 +325,7 @@ def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
     yield Finding(PositionCode.SLOT_TAKEN, Severity.CRITICAL, f"slot {name} is held by {holder}", step)
 
 
-def end_session(holder: Sender) -> str:
+def end_session(holder: Sender) -> Command:
     """Return the command that terminates a slot holder's session. It is safe even if the pid is reused."""
     return psql(_END_SESSION.format(holder.pid, holder.started_at))
 

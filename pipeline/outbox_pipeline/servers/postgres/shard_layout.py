@@ -30,7 +30,7 @@ from psycopg import sql
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers.postgres.catalog import Slot, read_slots
 
@@ -121,21 +121,19 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
     live = active[0] if active else count
     if len(active) > 1:
         cause = f"there are slots or publications for both {active[0]} and {active[1]} shards"
-        step = NextStep("find out who created the unused slots or publications", ("outboxctl slots",))
+        step = NextStep("find out who created the unused slots or publications", (outboxctl("slots"),))
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
 
     if layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED):
         cause = f"a reshard to {live} is running or was interrupted, and new events wait until it is done"
-        step = NextStep(
-            "if it was interrupted, run it again to finish it", (shell.command("outboxctl reshard {}", live),)
-        )
+        step = NextStep("if it was interrupted, run it again to finish it", (outboxctl("reshard {}", live),))
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
 
     if prepared := layout.counts(ShardPhase.PREPARED):
         cause = f"a reshard to {prepared[0]} is running or was interrupted; the new slots retain WAL"
         step = NextStep(
             f"if it was interrupted, run it again to finish it; a reshard to {live} would cancel it",
-            (shell.command("outboxctl reshard {}", prepared[0]),),
+            (outboxctl("reshard {}", prepared[0]),),
         )
         return Finding(SHARDS_DIFFER, Severity.WARNING, cause, step)
 
@@ -143,7 +141,7 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
         cause = f"postgres.shards is {count}, but the live pipeline has {live}"
         step = NextStep(
             f"set postgres.shards: {live}. To change the live pipeline instead, run this without --dry-run",
-            (shell.command("outboxctl reshard {} --dry-run", count),),
+            (outboxctl("reshard {} --dry-run", count),),
         )
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
     return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 from itertools import takewhile
-from typing import Final, Self
+from typing import Final, Self, TypeGuard
 
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -14,6 +14,7 @@ from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.findings import NextStep
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.masking import Secret
+from outbox_connectors.shared.text.shell import Command, Outboxctl, outboxctl, sentence
 from outbox_pipeline.servers.postgres import logins, step_sql
 
 # The commands of outboxctl that work with --connector instead of a definition file.
@@ -43,7 +44,7 @@ _ON_ANY_SLOT: Final = (
 )
 # The commands that work without an outbox.
 POSSIBLE: Final = {Capture.TABLES: (*_ON_ANY_SLOT, "connectors"), Capture.UNKNOWN: _ON_ANY_SLOT}
-ADOPT: Final = "outboxctl adopt"
+ADOPT: Final = outboxctl("adopt")
 NEW_SNAPSHOT: Final = NextStep(
     "the changes in the gap cannot be read again. Take a new snapshot of the tables. A snapshot omits rows "
     "that were deleted in the gap, so also rebuild or reconcile any data derived from those rows. "
@@ -60,17 +61,23 @@ _SERVER: Final = shell.ShellVariable(
     "PG_SERVER", "set it to host=HOST port=PORT of the server that the connector reads"
 )
 _PRIMARY: Final = shell.ShellVariable("PG_PRIMARY", "set it to host=HOST port=PORT of the primary")
-_PSQL_ON_PRIMARY: Final = shell.command("psql -d {}", _PRIMARY)
 
 
-class _WritingCommand(str):
-    """A psql command that a standby rejects."""
+@dataclass(frozen=True, slots=True)
+class Psql(Command):
+    """A psql command. `words` are its options, apart from the connection string `server`."""
 
-    __slots__ = ()
+    writes: bool = False  # a standby rejects it
+    on_primary: bool = False  # the selected server is a standby, so the user has to name the primary
+    server: str | shell.ShellVariable = ""
+
+    def __str__(self) -> str:
+        program = shell.command("psql -d {}", self.server) if self.server else "psql"
+        return " ".join((str(program), *self.words))
 
 
-def psql(*statements: str | shell.ShellVariable, writes: bool = False, stop_on_error: bool = False) -> str:
-    """Return a shell-quoted psql command that runs each statement in a separate transaction.
+def psql(*statements: str | shell.ShellVariable, writes: bool = False, stop_on_error: bool = False) -> Psql:
+    """Return a psql command that runs each statement in a separate transaction.
 
     The command sets `search_path` with a statement, because a pooler may reject or ignore a connection
     option. `CommandTarget.address` adds the server and the database.
@@ -81,22 +88,26 @@ def psql(*statements: str | shell.ShellVariable, writes: bool = False, stop_on_e
     options: list[object] = ["-v", "ON_ERROR_STOP=1"] if stop_on_error else []
     for statement in (f"SET {step_sql.SEARCH_PATH}", *statements):
         options += ["-c", statement]
-    command = shell.command("psql {}", options)
-    return _WritingCommand(command) if writes else command
+    return Psql(shell.command("{}", options).words, writes)
 
 
 def for_standby(step: NextStep) -> NextStep:
     """Adapt a step for a standby server, by directing the psql commands that write to the primary."""
     commands = tuple(
-        _PSQL_ON_PRIMARY + command.removeprefix("psql") if isinstance(command, _WritingCommand) else command
+        replace(command, on_primary=True, server=_PRIMARY) if _needs_primary(command) else command
         for command in step.commands
     )
     if commands == step.commands:
         return step
     advice = "set PG_PRIMARY='host=HOST port=PORT' to the primary, because this server is a standby"
     return NextStep(
-        f"{step.advice}. Before you run the command, {advice}" if step.advice else advice, commands
+        sentence("{}. Before you run the command, {}", step.advice, advice) if step.advice else advice,
+        commands,
     )
+
+
+def _needs_primary(command: Command) -> TypeGuard[Psql]:
+    return isinstance(command, Psql) and command.writes and not command.on_primary
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,60 +160,59 @@ class CommandTarget:
         after it, are then replaced with `outboxctl adopt`. All commands are dropped if the step needs a
         nonexistent outbox or the REST API of an external connector.
         """
+        names = {command.name for command in step.commands if isinstance(command, Outboxctl)}
         if not self.has_file and step.commands == (ADOPT,):
             return replace(step, commands=(self.adoption()[1],))
-        if self.external and any(command.split()[1] == "connectors" for command in step.commands):
+        if self.external and "connectors" in names:
             advice = step.advice or "look at the connector's state and log"
-            return NextStep(f"in the service that runs the connector: {advice}")
+            return NextStep(sentence("in the service that runs the connector: {}", advice))
 
-        possible = tuple(takewhile(self._can_run, step.commands))
-        commands = tuple(map(self._addressed, possible))
-        if possible == step.commands:
+        commands = tuple(map(self.addressed, takewhile(self._can_run, step.commands)))
+        if len(commands) == len(step.commands):
             return replace(step, commands=commands)
 
         if self.capture is not Capture.OUTBOX:
-            return _without_outbox(step, {command.split()[1] for command in step.commands})
+            return _without_outbox(step, names)
         file, adopt = self.adoption()
-        advice = (
-            f"the repair needs a definition file, which outboxctl adopt writes without changing any server. "
-            f"Review {file}, then run outboxctl status with -f instead of --connector"
+        advice = sentence(
+            "the repair needs a definition file, which {} writes without changing any server. "
+            "Review {}, then run {} with -f instead of --connector",
+            ADOPT,
+            file,
+            outboxctl("status"),
         )
         if commands and step.advice:  # these commands do change something, and need their explanation
-            advice = f"{step.advice}. The rest of {advice}"
+            advice = sentence("{}. The rest of {}", step.advice, advice)
         return NextStep(advice, (*commands, adopt))
 
-    def adoption(self) -> tuple[str, str]:
-        """Return a name for the definition file of the selected connector, and the command that writes it."""
-        file = re.sub(r"[^\w-]", "_", self.options[1]) + ".yaml"  # a connector's name may be a path
-        connector = tuple(takewhile("-f".__ne__, self.options))  # for adopt, -f is the file to write
-        return file, shell.command("outboxctl -f {} adopt {}", file, connector)
+    def addressed(self, command: Command) -> Command:
+        """Return a command that acts on this target. An outboxctl command keeps the options that it has."""
+        if isinstance(command, Outboxctl):
+            return command if command.options else command.with_options(self.options)
+        if not isinstance(command, Psql):
+            return command
 
-    def _can_run(self, command: str) -> bool:
-        program, name, *_ = command.split()
-        if program != "outboxctl" or self.has_file:
-            return True
-        if name == "write-off" and self.capture is Capture.OUTBOX:
-            return False  # without a definition file it does not reach the rows
-        return name in POSSIBLE.get(self.capture, WITHOUT_FILE) and "connectors register" not in command
-
-    def _addressed(self, command: str) -> str:
-        if command.startswith(_PSQL_ON_PRIMARY):
+        if command.on_primary:
             parameters = conninfo_to_dict(self.conninfo)
             shared = {key: value for key, value in parameters.items() if key not in _OF_ONE_SERVER}
             conninfo = make_conninfo("", **shared, target_session_attrs="primary")
-            on_primary = shell.command("psql -d {}", replace(_PRIMARY, suffix=f" {conninfo}"))
-            return on_primary + command.removeprefix(_PSQL_ON_PRIMARY)
+            return replace(command, server=replace(_PRIMARY, suffix=f" {conninfo}"))
+        server = self.conninfo if self.server_named else replace(_SERVER, suffix=f" {self.conninfo}")
+        return replace(command, server=server)
 
-        program, _, rest = command.partition(" ")
-        if program == "outboxctl":
-            program = shell.as_invoked(shell.command("outboxctl {}", self.options))
-        elif program == "psql" and not self.server_named:
-            program = shell.command("psql -d {}", replace(_SERVER, suffix=f" {self.conninfo}"))
-        elif program == "psql" and self.conninfo:
-            program = shell.command("psql -d {}", self.conninfo)
-        else:
-            return command
-        return f"{program} {rest}"
+    def adoption(self) -> tuple[str, Outboxctl]:
+        """Return a name for the definition file of the selected connector, and the command that writes it."""
+        file = re.sub(r"[^\w-]", "_", self.options[1]) + ".yaml"  # a connector's name may be a path
+        connector = tuple(takewhile("-f".__ne__, self.options))  # for adopt, -f is the file to write
+        return file, outboxctl("adopt {}", connector).with_options(("-f", file))
+
+    def _can_run(self, command: Command) -> bool:
+        if not isinstance(command, Outboxctl) or command.options or self.has_file:
+            return True
+        if command.name == "write-off" and self.capture is Capture.OUTBOX:
+            return False  # without a definition file it does not reach the rows
+        is_registration = command.words[:2] == ("connectors", "register")
+        return command.name in POSSIBLE.get(self.capture, WITHOUT_FILE) and not is_registration
 
 
 def _without_outbox(step: NextStep, commands: set[str]) -> NextStep:

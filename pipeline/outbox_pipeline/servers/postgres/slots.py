@@ -19,7 +19,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused
 from outbox_connectors.findings import Finding, NextStep
 from outbox_connectors.shared.service import backoff
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.plan import (
@@ -47,7 +47,7 @@ TOO_OLD = FieldChange("created", "before the publication", "after the publicatio
 _PEEKED_CHANGES = 10_000  # a slot may start with delivered changes that are not confirmed yet
 _SKIPPED_PUBLICATION = "55000"  # the SQLSTATE of the warning "skipped loading publication" (pgoutput.c)
 KIND = "slot"
-_STOP_FIRST = "stop the connector, run outboxctl apply, and resume the connector"
+_STOP_FIRST = sentence("stop the connector, run {}, and resume the connector", outboxctl("apply"))
 POLL_SECONDS = 0.2
 HEARTBEAT_SENDER = "outboxctl watch"  # application_name of the sessions that send heartbeats
 
@@ -298,7 +298,7 @@ def set_failover(definition: Definition) -> None:
             raise Failed(
                 f"cannot become a failover slot: {reason}",
                 where=f"slot {name}",
-                remedy=_STOP_FIRST,
+                remedy=str(_STOP_FIRST),
             )
 
 
@@ -382,10 +382,10 @@ def steps_past_publication(definition: Definition, slot: Slot) -> str:
     """
     name = [definition.connect.connector] if definition.shard else []
     steps = (
-        shell.command("outboxctl connectors stop {}", name),
+        outboxctl("connectors stop {}", name),
         psql(advance_to_end(slot)),
-        shell.command("outboxctl connectors offsets reset {}", name),
-        shell.command("outboxctl connectors resume {}", name),
+        outboxctl("connectors offsets reset {}", name),
+        outboxctl("connectors resume {}", name),
     )
     return CommandTarget.of(definition).address(NextStep(commands=steps)).command_line
 

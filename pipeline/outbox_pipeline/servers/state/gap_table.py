@@ -49,6 +49,7 @@ class Gap:
     position: int | None = None  # a stored offset that points into WAL which a restore has discarded
     id: int | None = None  # changes when the cause comes back while the gap is open
     server: str | None = None  # the system identifier, for a gap that is stored outside the database
+    causes: tuple[str, ...] = ()  # those that `cause` lists, for such a gap that was seen more than once
 
     @property
     def scope(self) -> ScopePart:

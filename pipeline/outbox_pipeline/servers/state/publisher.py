@@ -20,6 +20,7 @@ from psycopg import sql
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Refused
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import slots, trust
@@ -193,7 +194,7 @@ def with_kafka(definition: Definition, remedy: str) -> str:
     if definition.has_kafka:
         return remedy
     # A switch needs the relay's objects for Kafka.
-    return f"with the connector's definition file, run outboxctl relay --init, then {remedy}"
+    return f"with the connector's definition file, run {outboxctl('relay --init')}, then {remedy}"
 
 
 def refuse_relay_while_connected(conn: Connection, definition: Definition) -> None:
@@ -209,7 +210,7 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
     state = (
         "is running" if slot.active else "has a slot, so a relay would publish the same rows as the connector"
     )
-    switch = with_kafka(definition, "run outboxctl switch --to relay")
+    switch = with_kafka(definition, f"run {outboxctl('switch --to relay')}")
     raise Refused(
         f"the connector of pipeline {definition.pipeline} {state}",
         where=f"slot {slot.name}",
@@ -227,7 +228,7 @@ def check_still_relay(conn: Connection, definition: Definition) -> None:
         raise Refused(
             f"pipeline {definition.pipeline} is being switched to the connector",
             where=f"table {definition.outbox.table}",
-            remedy="to finish the switch, run outboxctl switch again with --to cdc or --to relay",
+            remedy=f"to finish the switch, run {outboxctl('switch')} again with --to cdc or --to relay",
         )
 
 
@@ -245,8 +246,8 @@ def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> 
         "a relay publishes this outbox"
         + ("" if outbox_is_empty(conn, definition) else ", and has rows left to publish"),
         where=f"table {definition.outbox.table}",
-        remedy="outboxctl relay --init updates the relay's objects; to use the connector instead, run "
-        "outboxctl switch --to cdc",
+        remedy=f"{outboxctl('relay --init')} updates the relay's objects; to use the connector instead, run "
+        f"{outboxctl('switch --to cdc')}",
     )
 
 

@@ -15,7 +15,7 @@ from enum import StrEnum
 from typing import Final
 
 from outbox_connectors.errors import UsageError
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import Command, outboxctl
 
 
 class LossKind(StrEnum):
@@ -53,15 +53,15 @@ def parse(text: str) -> tuple[ScopePart, ...]:
     for word in text.split(","):
         match = _PART.fullmatch(word)
         if match is None:
-            remedy = "copy the whole command that outboxctl status prints"
+            remedy = f"copy the whole command that {outboxctl('status')} prints"
             raise UsageError("is not a valid write-off scope", where="--scope", remedy=remedy)
         parts.append(ScopePart(LossKind(match[1]), int(match[2]), match[3]))
     return tuple(parts)
 
 
-def write_off_command(parts: Iterable[ScopePart | str], reason: str) -> str:
+def write_off_command(parts: Iterable[ScopePart | str], reason: str) -> Command:
     """Return the command that writes off exactly these losses.
 
     `reason` will be attributed to the operator, so it must not contain unverified claims.
     """
-    return shell.command("outboxctl write-off --scope {} --reason {}", ",".join(map(str, parts)), reason)
+    return outboxctl("write-off --scope {} --reason {}", ",".join(map(str, parts)), reason)

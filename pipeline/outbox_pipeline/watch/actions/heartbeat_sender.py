@@ -20,6 +20,7 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused, Unreachable
 from outbox_connectors.shared.service import backoff
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.servers import postgres
@@ -55,7 +56,7 @@ def send_once(shard: Definition, *, only_ours: bool) -> HeartbeatCounts:
         with closing(heartbeats.HeartbeatCheck(shard)) as check:
             reason = check.why_not(only_ours=only_ours)
         if reason:
-            raise Refused(f"no heartbeat is sent: {reason}", remedy="see outboxctl plan")
+            raise Refused(f"no heartbeat is sent: {reason}", remedy=f"see {outboxctl('plan')}")
         try:
             return HeartbeatCounts(sent=1, last_lsn=lsn.text(heartbeats.write(conn, shard).position))
         except psycopg.Error as error:

@@ -28,7 +28,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "severity": verdict.severity.value,
         "cause": verdict.finding.one_line,
         "next_step": verdict.next_step.document(),
-        "runbook": runbook.command(verdict.key),
+        "runbook": str(runbook.command(verdict.key)),
         "unreachable": [asdict(unreachable) for unreachable in verdict.unreachable],
         "findings": [finding.document() for finding in verdict.findings],
         "notes": list(verdict.notes),

@@ -24,7 +24,7 @@ from outbox_pipeline.watch.estimates.pins import nearest
 from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds, relayed
 from outbox_pipeline.watch.rules.slot_progress import waiting_position
-from outbox_pipeline.watch.verdict import End, SecondsLeft, rank
+from outbox_pipeline.watch.verdict import End, SecondsLeft
 
 BOUNDS = ("earliest", "expected")
 
@@ -75,10 +75,10 @@ def _watch(counts: WatchCounts) -> Iterator[MetricReading]:
 def _verdict(answer: Assessment) -> Iterator[MetricReading]:
     verdict, sample = answer.verdict, answer.facts.sample
     yield from readings_by("outbox_verdict", "key", {key: key == verdict.key for key in declared()})
-    ranks = dict.fromkeys(declared(), 0) | {one.code: rank(one.severity) for one in verdict.findings}
-    ranks[verdict.key] = rank(verdict.severity)
+    ranks = dict.fromkeys(declared(), 0) | {one.code: one.severity.rank for one in verdict.findings}
+    ranks[verdict.key] = verdict.severity.rank
     yield from readings_by("outbox_finding", "key", ranks)
-    yield MetricReading("outbox_severity", rank(verdict.severity))
+    yield MetricReading("outbox_severity", verdict.severity.rank)
     yield MetricReading("outbox_last_sample_timestamp_seconds", sample.at)
 
     unreachable = {one.source for one in verdict.unreachable}

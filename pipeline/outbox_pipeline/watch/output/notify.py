@@ -18,9 +18,9 @@ from urllib.parse import urlsplit
 
 from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.findings import NextStep, Severity
-from outbox_connectors.shared.text.escaping import escaped, excerpt_message
+from outbox_connectors.shared.text.escaping import escaped, excerpt
 from outbox_pipeline.watch.output import layout
-from outbox_pipeline.watch.verdict import Verdict, rank
+from outbox_pipeline.watch.verdict import Verdict
 
 SETTLE_SECONDS = 10.0  # a verdict must last this long before it is reported
 REPEAT_SECONDS = 4 * 3600.0  # a fault that persists is reported again after this time
@@ -72,7 +72,7 @@ def decide(
     key = _reported_key(verdict)
     if state.seen != key:
         state = replace(state, seen=key, seen_at=at)
-    worse = rank(verdict.severity) > rank(state.severity)
+    worse = verdict.severity.rank > state.severity.rank
     if key == state.notified and not worse:
         wrong = verdict.severity is not Severity.OK
         if wrong and at - state.notified_at >= repeat_seconds:
@@ -124,7 +124,7 @@ def text(notice: Notice, pipeline: str) -> str:
     verdict, step = notice.now, notice.now.next_step
     again = "still " if notice.repeated else ""
     first = f"[{verdict.severity.value}] pipeline {pipeline}: {again}{verdict.key}: "
-    first += excerpt_message(verdict.finding.summary)
+    first += excerpt(verdict.finding.summary)
 
     def with_advice(advice: str) -> str:
         body = layout.body_lines(replace(verdict.finding, next_step=NextStep(advice)), None)
@@ -132,11 +132,11 @@ def text(notice: Notice, pipeline: str) -> str:
         return "\n".join((first, *map(str.lstrip, body))).replace("`", "'")
 
     if not step.commands:
-        return with_advice(step.advice)
+        return with_advice(str(step.advice))
     command = escaped(step.command_line)
-    whole = f"{with_advice(step.advice)}\nrun: `{command}`"
+    whole = f"{with_advice(str(step.advice))}\nrun: `{command}`"
     if "`" in command or _MARKUP.search(command) or len(_without_markup(whole)) > MESSAGE_CHARACTERS:
-        return with_advice(step.without_commands(layout.SEE_STATUS).advice)
+        return with_advice(str(step.without_commands(layout.SEE_STATUS).advice))
     return whole
 
 

@@ -12,7 +12,6 @@ from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.formatting import count, duration, size
 from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.output import document
-from outbox_pipeline.watch.verdict import rank
 
 HEADER = ("PIPELINE", "SEVERITY", "VERDICT", "WAL KEPT", "TIME LEFT", "CAUSE")
 
@@ -48,7 +47,7 @@ def worst_first(answers: Iterable[Assessment]) -> list[Assessment]:
 
 def urgency(answer: Assessment) -> tuple[float, float, str]:
     """Return the sort key of `worst_first`."""
-    return -rank(answer.verdict.severity), seconds_left(answer), answer.facts.names.pipeline
+    return -answer.verdict.severity.rank, seconds_left(answer), answer.facts.names.pipeline
 
 
 def summary(answers: Sequence[Assessment], unknown: int) -> str:

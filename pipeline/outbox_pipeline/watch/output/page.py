@@ -161,9 +161,9 @@ def _details(verdict: Verdict) -> str:
 
 
 def _next_steps(verdict: Verdict, folder: str) -> str:
-    command = "" if verdict.severity is Severity.OK else runbook.command(verdict.key)
+    command = "" if verdict.severity is Severity.OK else str(runbook.command(verdict.key))
     advice = verdict.next_step.advice
-    rows = f"<p><b>Next step</b><span>{html_text(advice)}</span></p>" if advice else ""
+    rows = f"<p><b>Next step</b><span>{html_text(str(advice))}</span></p>" if advice else ""
     run = verdict.next_step.command_line
     steps = (("Run", run), ("In folder", run and folder), ("Runbook", command))
     rows += "".join(f"<p><b>{title}</b><code>{html_text(step)}</code></p>" for title, step in steps if step)

@@ -6,7 +6,7 @@ from difflib import get_close_matches
 from importlib import resources
 
 from outbox_connectors.errors import UsageError
-from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import Command, outboxctl
 
 _FOLDER = resources.files(__package__) / "runbooks"
 
@@ -20,7 +20,7 @@ def read(name: str) -> str:
     """Return the runbook of a verdict or an alert. Raises UsageError if there is none."""
     if name not in names():
         similar = get_close_matches(name, names(), n=1)
-        remedy = f"did you mean {similar[0]}?" if similar else "run outboxctl runbook to list the names"
+        remedy = f"did you mean {similar[0]}?" if similar else f"run {outboxctl('runbook')} to list the names"
         raise UsageError(f"no verdict or alert is named {name!r}", remedy=remedy)
     return (_FOLDER / f"{name}.md").read_text("utf-8")
 
@@ -30,6 +30,6 @@ def summary(name: str) -> str:
     return " ".join(read(name).split("\n\n")[1].split())
 
 
-def command(name: str) -> str:
+def command(name: str) -> Command:
     """Return the command that prints a runbook."""
-    return shell.command("outboxctl runbook {}", name)
+    return outboxctl("runbook {}", name)

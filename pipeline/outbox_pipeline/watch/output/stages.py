@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from rich.cells import cell_len, set_cell_size
@@ -12,7 +12,6 @@ from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.escaping import escaped
 from outbox_connectors.shared.text.formatting import count, duration, size, span
-from outbox_connectors.shared.text.shell import PROGRAMS
 from outbox_pipeline.servers.postgres import lsn
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.assessment import Assessment
@@ -27,18 +26,12 @@ from outbox_pipeline.watch.rules.groups import (
 )
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.sources.sample import ConnectSample, RelaySample
-from outbox_pipeline.watch.verdict import End, UnreachableSource, rank
+from outbox_pipeline.watch.verdict import End, UnreachableSource
 
 TOPICS_SHOWN = 12
 TOPIC_DEPTH = 3
 READER_DEPTH = 4
 HARD_SPACE = "\xa0"  # non-breaking space
-
-_ARGUMENT = r"(?:'[^']*'(?:\\''[^']*')*[^ ]*|[^ ]+)"
-# A word, or a command within a sentence: the program, up to four words, and then any options.
-_UNBROKEN = re.compile(
-    rf" ([`(]?{PROGRAMS}(?: [\w-]+(?= )){{0,3}} {_ARGUMENT}(?: -{_ARGUMENT}(?: (?!-){_ARGUMENT})?)*|[^ ]*)"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +74,7 @@ def judged(answer: Assessment) -> list[Stage]:
         ]
         if not severities or stage.kind == "group":  # each group already has its own severity
             return stage
-        return replace(stage, severity=max(stage.severity or Severity.OK, *severities, key=rank))
+        return replace(stage, severity=(stage.severity or Severity.OK).at_least(*severities))
 
     return [with_worst_severity(stage) for stage in tree(answer.facts)]
 
@@ -376,12 +369,14 @@ def shortened(text: str, width: int) -> str:
     return f"{start}…{end}"
 
 
-def wrapped(text: str, width: int | None, indent: str = "") -> list[str]:
+def wrapped(text: str, width: int | None, indent: str = "", unbroken: Sequence[str] = ()) -> list[str]:
     """Wrap text at spaces to `width` columns, indenting every line but the first.
 
-    Words and commands are never split. If `width` is None, the text is returned as a single line.
+    The phrases in `unbroken` are never split, and an option stays with the word before it. If `width` is
+    None, the text is returned as a single line.
     """
-    first, *words = _UNBROKEN.findall(f" {text}")
+    phrases = [re.escape(phrase) for phrase in sorted(unbroken, key=len, reverse=True)]
+    first, *words = re.findall(f" ((?:{'|'.join([*phrases, '[^ ]', ' (?=--[a-z])'])})*)", f" {text}")
     lines = [first]
     for word in words:
         if width is None or not lines[-1].strip() or cell_len(f"{lines[-1]} {word}") <= width:

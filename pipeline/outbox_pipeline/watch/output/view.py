@@ -12,7 +12,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from outbox_connectors.findings import Severity
-from outbox_connectors.shared.text.escaping import excerpt, excerpt_message
+from outbox_connectors.shared.text.escaping import excerpt
 from outbox_connectors.shared.text.formatting import duration, size
 from outbox_pipeline.watch.assessment import Assessment, VerdictChange
 from outbox_pipeline.watch.output import layout, stages
@@ -70,7 +70,7 @@ def _verdict(verdict: Verdict, width: int) -> Iterator[Text]:
     if step.commands and layout.LABEL_COLUMNS + cell_len(step.command_line) > width:  # Rich would fold it
         finding = replace(finding, next_step=step.without_commands(layout.SEE_STATUS))
 
-    yield Text(excerpt_message(finding.summary))
+    yield Text(excerpt(finding.summary))
     for line in layout.body_lines(finding, width):
         yield Text(line)
     for line in layout.remark_lines(verdict, width):
@@ -135,7 +135,10 @@ def log_lines(change: VerdictChange) -> list[str]:
     """Format a verdict change for the log: its time and cause, followed by the details and next step."""
     at = datetime.fromtimestamp(change.at).astimezone().isoformat(timespec="seconds")
     finding = change.verdict.finding
-    return [f"{at} {finding.severity} {finding.code}: {finding.summary}", *layout.body_lines(finding, None)]
+    return [
+        f"{at} {finding.severity} {finding.code}: {excerpt(finding.summary)}",
+        *layout.body_lines(finding, None),
+    ]
 
 
 def status_line(answer: Assessment) -> str:

@@ -57,7 +57,7 @@ class GapFiles:
         """Store a gap, replacing any gap with the same code. Raises OSError or UnknownFormat."""
         self.check_format(gap)
 
-        document = {
+        document: dict[str, object] = {
             "format": FORMAT,
             "cause": gap.cause,
             "seen_at": gap.seen_at,
@@ -65,6 +65,8 @@ class GapFiles:
             "id": gap.id,
             "server": gap.server,
         }
+        if gap.causes:
+            document["causes"] = gap.causes
         local_state.write(self._path(gap), json.dumps(document))
 
     def remove(self, gap: Gap) -> Gap | None:
@@ -137,7 +139,8 @@ def _read(path: Path) -> Gap | None:
         seen_at = datetime.fromtimestamp(document["seen_at"], UTC).timestamp()
         position = None if document["position"] is None else int(document["position"])
         gap_id = abs(int(document["id"] or 0))
-        return Gap(path.stem, str(document["cause"]), seen_at, position, gap_id, document["server"])
+        causes = tuple(map(str, document.get("causes", ())))
+        return Gap(path.stem, str(document["cause"]), seen_at, position, gap_id, document["server"], causes)
     except UnknownFormat as error:
         return Gap(path.stem, f"a loss is recorded in {error}")
     except FileNotFoundError:  # written off just now

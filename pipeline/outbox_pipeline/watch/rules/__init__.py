@@ -20,7 +20,7 @@ from outbox_connectors.shared.text.formatting import duration
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import SecondsLeft, rank
+from outbox_pipeline.watch.verdict import SecondsLeft
 
 # Findings that are the effects of many causes, for `VerdictKind.explains`.
 UNREAD = frozenset({"connector_down", "heartbeat_missing"})
@@ -184,7 +184,7 @@ def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Threshold
     if left.earliest < min(limits.critical_left, trusted_seconds):
         return Severity.CRITICAL
     near = left.earliest < min(limits.warn_left, trusted_seconds)
-    return max(base, Severity.WARNING, key=rank) if near else base
+    return base.at_least(Severity.WARNING) if near else base
 
 
 def since(seconds: float) -> str:

@@ -13,6 +13,7 @@ from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.arrivals import Arrivals, TableArrivals, shared_topics
@@ -128,7 +129,7 @@ def _changes_without_records(facts: Facts) -> Diagnosis | None:
     afterwards = _AFTERWARDS
     if not first.passed:
         afterwards = "The changes are still in the slot, so check first whether the task is waiting for Kafka"
-    name, step = table.name, NextStep(f"{CHECK_FILTERS}. {afterwards}", ("outboxctl doctor",))
+    name, step = table.name, NextStep(f"{CHECK_FILTERS}. {afterwards}", (outboxctl("doctor"),))
     if table.former_name:
         name += f" (renamed from {table.former_name})"
         step = NextStep(

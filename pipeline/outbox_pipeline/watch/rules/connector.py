@@ -13,6 +13,7 @@ from math import ceil
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, size
+from outbox_connectors.shared.text.shell import Command, outboxctl
 from outbox_pipeline.database_checks import connector_privileges
 from outbox_pipeline.servers.postgres.catalog import Sender
 from outbox_pipeline.servers.postgres.positions import HolderKind, PositionCode
@@ -41,7 +42,7 @@ from outbox_pipeline.watch.rules.slot_and_offset import (
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
 RESUME = NextStep(
-    "resume the connector, unless somebody is still working on it", ("outboxctl connectors resume",)
+    "resume the connector, unless somebody is still working on it", (outboxctl("connectors resume"),)
 )
 _END_SILENT_SENDER = (
     "SELECT pg_terminate_backend(pid) FROM pg_stat_replication "
@@ -150,7 +151,7 @@ def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
     if facts.postgres is None or facts.postgres.server.free_wal_senders != 0:
         return missing_privilege(facts) if task_runs(facts.connect) else None
     reason = "all replication connections that max_wal_senders allows are in use"
-    commands = [psql("SELECT * FROM pg_stat_replication")]
+    commands: list[Command] = [psql("SELECT * FROM pg_stat_replication")]
     if facts.connect is not None and facts.connect.state not in (None, "PAUSED", "STOPPED"):
         # A task that is still starting may not be listed yet, and will have failed when the step is followed.
         commands.append(task_failures.RESTART)
@@ -602,7 +603,7 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
         return f"there is no connector {name} on Kafka Connect", NextStep(
             "if a secret was stored only in Kafka Connect (connect.preserve), replace it with a reference "
             "in the definition file. Then register the connector",
-            ("outboxctl connectors register",),
+            (outboxctl("connectors register"),),
         )
 
     task_states = ", ".join(task.state for task in connect.tasks)

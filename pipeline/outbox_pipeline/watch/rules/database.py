@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from outbox_connectors.checks.codes import Trait, has_trait
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import Severity
-from outbox_pipeline.database_checks.connector_checks import ROUTER_COLUMN_CODES, SKIPPED_TABLE_CODES
+from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.database_checks.database_checks import LATE_PUBLICATION
 from outbox_pipeline.database_checks.server import WRONG_SETTING
 from outbox_pipeline.watch.estimates.facts import Facts
@@ -18,9 +18,7 @@ from outbox_pipeline.watch.rules import (
     rule_of,
     tables,
 )
-from outbox_pipeline.watch.rules.privileges import PRIVILEGE_CODES
 from outbox_pipeline.watch.sources.sample import PostgresSample
-from outbox_pipeline.watch.verdict import rank
 
 
 @VerdictKind(
@@ -37,10 +35,9 @@ def database_problem(facts: Facts) -> Diagnosis | None:
     if facts.postgres is None or facts.read_elsewhere:
         return None
 
-    covered = _codes_of_other_verdicts(facts, facts.postgres)
-    problems = [problem for problem in facts.postgres.problems if problem.code not in covered]
+    problems = [one for one in facts.postgres.problems if not _has_own_verdict(one, facts, facts.postgres)]
     if facts.postgres.lock is not None:
-        problems = sorted([facts.postgres.lock, *problems], key=lambda one: -rank(one.severity))
+        problems = sorted([facts.postgres.lock, *problems], key=lambda one: -one.severity.rank)
     if not problems:
         return None
 
@@ -59,20 +56,15 @@ def _locked_table(facts: Facts) -> Diagnosis | None:
     return Diagnosis(lock.cause, lock.next_step, {"findings": [lock.code]}, lock.severity) if lock else None
 
 
-def _codes_of_other_verdicts(facts: Facts, postgres: PostgresSample) -> set[str]:
-    """Return the codes of the problems that are reported in more detail by other rules."""
-    codes = {*declared(), *ROUTER_COLUMN_CODES}  # such as slot_lost; the columns are configuration_drift
-
-    if facts.names.capture is Capture.TABLES and tables.publication_missing(facts) is None:
-        codes.discard("publication_missing")  # that verdict waits until the connector has started once
-    else:
-        codes.add(LATE_PUBLICATION)
-
-    # These are table_not_published. But if no table is captured at all, that verdict is only a warning.
-    if all(skipped.finding.code != "nothing_captured" for skipped in postgres.skipped):
-        codes |= SKIPPED_TABLE_CODES
-
-    is_slot_read = facts.slot is not None and facts.slot.active
-    if not is_slot_read and connector.why_it_cannot_start(facts):  # connector_down or slot_missing
-        codes |= {WRONG_SETTING, *PRIVILEGE_CODES}
-    return codes
+def _has_own_verdict(problem: Finding, facts: Facts, postgres: PostgresSample) -> bool:
+    """Return whether another rule reports a problem in more detail."""
+    if problem.code in ("publication_missing", LATE_PUBLICATION):
+        # Without an outbox, that verdict waits until the connector has started once.
+        return facts.names.capture is not Capture.TABLES or tables.publication_missing(facts) is not None
+    if has_trait(problem, Trait.SKIPPED_TABLE):
+        # This is table_not_published. But if no table is captured at all, that verdict is only a warning.
+        return all(skipped.finding.code != "nothing_captured" for skipped in postgres.skipped)
+    if problem.code == WRONG_SETTING or has_trait(problem, Trait.PRIVILEGE):
+        is_slot_read = facts.slot is not None and facts.slot.active
+        return not is_slot_read and connector.why_it_cannot_start(facts) is not None  # as connector_down
+    return problem.code in declared() or has_trait(problem, Trait.ROUTER_COLUMN)  # configuration_drift

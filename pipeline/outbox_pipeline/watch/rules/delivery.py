@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
-from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.connect.registration import fingerprint
 from outbox_pipeline.reconciliation import Outcome, OutcomeCount, ReasonCode, ReconciliationStatus
 from outbox_pipeline.reconciliation.status import ONCE_DELIVERED
+from outbox_pipeline.servers.plan import APPLY
 from outbox_pipeline.servers.postgres import delete_trigger
-from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, RECOVERY
+from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERY
 from outbox_pipeline.servers.state.gap_table import described
 from outbox_pipeline.servers.state.scope import write_off_command
 from outbox_pipeline.watch.estimates.facts import Facts, lasted
@@ -29,17 +30,17 @@ SHOWN = 3  # ids, topics or properties in one finding
 CATCH_UP = NextStep(
     "wait until the outbox has been compared with Kafka. If an open transaction blocks the comparison, ask "
     "its owner to commit or roll back. If the comparison cannot keep up, run the watch as a service",
-    ("outboxctl status --wait 300",),
+    (outboxctl("status --wait 300"),),
 )
 AUDIT = NextStep(
     "find out whether these events are missing. If they are, check whether they are filtered or rerouted by "
     "the connector's transforms, its include lists or the kafka.topic setting",
-    ("outboxctl audit",),
+    (outboxctl("audit"),),
 )
 PUBLISH_UNKNOWN = NextStep(
     "publish the events again. Consumers that use an inbox will skip any duplicates. If you know that the "
     "consumers have received the events, run the write-off command with --only-unknown instead",
-    ("outboxctl recover --include-unknown",),
+    (outboxctl("recover --include-unknown"),),
 )
 
 
@@ -129,9 +130,13 @@ def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
         return RECOVERY
     if not status.missing and status.before_recovery:
         return NextStep(
-            "list the missing events. The alert clears if there are none. Otherwise, publish each event "
-            "with outboxctl replay --id, and run the audit again. To use outboxctl recover instead, first "
-            f"{status.before_recovery}",
+            sentence(
+                "list the missing events. The alert clears if there are none. Otherwise, publish each event "
+                "with {}, and run the audit again. To use {} instead, first {}",
+                outboxctl("replay --id"),
+                outboxctl("recover"),
+                status.before_recovery,
+            ),
             AUDIT.commands,
         )
     if not status.missing:
@@ -403,10 +408,8 @@ def restore(facts: Facts, *, lost: bool) -> NextStep:
     restore_command = APPLY
     if facts.sample.drift_guarded:
         seen_fingerprint = fingerprint((facts.connect.config if facts.connect else None) or {})
-        restore_command = shell.command(
-            "outboxctl connectors register {} --accept-change --replaces {}",
-            facts.names.connector,
-            seen_fingerprint,
+        restore_command = outboxctl(
+            "connectors register {} --accept-change --replaces {}", facts.names.connector, seen_fingerprint
         )
 
     advice = "restore the connector's configuration from the definition file"

@@ -14,6 +14,7 @@ from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import Command, outboxctl, sentence
 from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters
 from outbox_pipeline.servers.state.gap_table import ExpiredRecords
 from outbox_pipeline.servers.state.scope import write_off_command
@@ -65,13 +66,13 @@ def records_expired(facts: Facts) -> Diagnosis | None:
     )
 
 
-def _replay_command(expired: ExpiredRecords) -> str:
+def _replay_command(expired: ExpiredRecords) -> Command:
     options = []
     if expired.aggregate_type:
         options += ["--aggregate-type", expired.aggregate_type]
     if expired.until:
         options += ["--until", f"{datetime.fromtimestamp(expired.until, UTC):%Y-%m-%dT%H:%M:%SZ}"]
-    return shell.command("outboxctl replay {} --reason {}", options, "expired unread")
+    return outboxctl("replay {} --reason {}", options, "expired unread")
 
 
 @VerdictKind(
@@ -230,7 +231,7 @@ def _look_at_record(facts: Facts, stuck: StuckPartition) -> NextStep:
     The command is read-only and does not join any of the application's groups.
     """
     if stuck.unread.event_id:
-        show = shell.command("outboxctl trace {}", stuck.unread.event_id)
+        show: Command = outboxctl("trace {}", stuck.unread.event_id)
     else:  # none of our commands finds a record by its offset
         show = shell.command(
             "kafka-console-consumer.sh --bootstrap-server {} --topic {} --partition {} --offset {} "
@@ -318,10 +319,10 @@ def group_dead_letters(facts: Facts) -> Diagnosis | None:
         cause += f". There are also dead letters in {some_of(others)}"
 
     advice = "check why each event failed, then retry or discard the events"
-    step = NextStep(f"run outboxctl dead-letters list as the consumer's role to {advice}")
+    step = NextStep(sentence("run {} as the consumer's role to {}", outboxctl("dead-letters list"), advice))
     if worst.inbox.may_list:
-        command = shell.command(
-            "outboxctl dead-letters list --dsn {} --table {} --consumer {}",
+        command = outboxctl(
+            "dead-letters list --dsn {} --table {} --consumer {}",
             facts.names.target.conninfo,
             f"{worst.inbox.schema}.{worst.inbox.name}",
             worst.consumer,

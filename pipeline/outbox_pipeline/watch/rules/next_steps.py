@@ -7,9 +7,11 @@ from typing import Final
 from psycopg import sql
 
 from outbox_connectors.findings import NextStep
+from outbox_connectors.shared.text.shell import Command, outboxctl
+from outbox_pipeline.servers.plan import APPLY
 from outbox_pipeline.servers.postgres import lsn, providers, shard_layout, step_sql
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
-from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, show_slot
+from outbox_pipeline.servers.postgres.positions import RECOVER, show_slot
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.sources.sample import ServerSample, WatchedNames
 
@@ -78,7 +80,7 @@ def look_at_slot(slot: Slot) -> NextStep:
 
 def look_at_connector(advice: str) -> NextStep:
     """Return a next step with `advice` and the command that shows the connector's status."""
-    return NextStep(advice, ("outboxctl connectors status",))
+    return NextStep(advice, (outboxctl("connectors status"),))
 
 
 def change_setting(server: ServerSample, name: str, value: str, advice: str) -> NextStep:
@@ -99,7 +101,7 @@ def limit_wal(server: ServerSample, value: str, advice: str) -> NextStep:
     """
     if not server.provider.has_superuser:
         step = change_setting(server, providers.WAL_LIMIT, value, advice)
-        return NextStep(f"{step.advice}. First check that no slot keeps more by now", ("outboxctl slots",))
+        return NextStep(f"{step.advice}. First check that no slot keeps more by now", (outboxctl("slots"),))
 
     wal_end = "pg_last_wal_replay_lsn()" if server.in_recovery else "pg_current_wal_lsn()"
     # ALTER SYSTEM cannot be made conditional, so this check raises an error that stops psql first.
@@ -108,7 +110,7 @@ def limit_wal(server: ServerSample, value: str, advice: str) -> NextStep:
     return NextStep(advice, (psql(check, change, "SELECT pg_reload_conf()", stop_on_error=True),))
 
 
-def drop_on_standby(slot: Slot) -> str:
+def drop_on_standby(slot: Slot) -> Command:
     """Return a command that drops a standby's slot only if the slot is still inactive and unchanged."""
     restart = "IS NULL" if slot.restart_lsn is None else f"= {quoted(lsn.text(slot.restart_lsn))}"
     return psql(_DROP_ON_STANDBY.format(quoted(slot.name), restart))
@@ -139,14 +141,14 @@ def add_table(names: WatchedNames) -> str:
     return f"ALTER PUBLICATION {identifier(names.publication)} ADD TABLE {table(names.table)}{row_filter}"
 
 
-def change_publication(names: WatchedNames, *statements: str) -> str:
+def change_publication(names: WatchedNames, *statements: str) -> Command:
     """Return the command that runs `statements`, and rolls them back if writes to the outbox would fail."""
     check = step_sql.write_check([table(names.table)])
     # The lock of ALTER PUBLICATION blocks no writer, and only a longer wait cancels an autovacuum.
     return psql(step_sql.with_one_lock(*statements, check, wait_seconds=10), writes=True)
 
 
-def set_logged(names: WatchedNames, *statements: str) -> str:
+def set_logged(names: WatchedNames, *statements: str) -> Command:
     """Return the command that makes the outbox a logged table, and then runs `statements`."""
     name = table(names.table)
     change = f"ALTER TABLE {name} SET LOGGED"  # rebuilds the indexes, and so evaluates their expressions

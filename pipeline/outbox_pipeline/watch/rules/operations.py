@@ -9,8 +9,9 @@ from typing import Final
 
 from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.provision.tables import DAYS_AHEAD
-from outbox_pipeline.servers.postgres.positions import RECOVER, judge
+from outbox_pipeline.servers.postgres.positions import judge
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.history import DAY_SECONDS
 from outbox_pipeline.watch.rules import NO_TASK, Diagnosis, Effect, Setup, VerdictKind
@@ -22,6 +23,8 @@ from outbox_pipeline.watch.sources.sample import OutboxSample, PostgresSample
 
 _DAY_OF_PARTITION: Final = re.compile(r"_(\d{8})$")
 _REPAIRED: Final = {"slot_lost", "slot_missing", "slot_taken", "history_diverged", "events_missing"}
+
+_RECOVERY_SESSION = "outboxctl recover"  # its application_name
 
 
 @VerdictKind(
@@ -47,14 +50,14 @@ def recovery_running(facts: Facts) -> Diagnosis | None:
     if little time is left.
     """
     holder = facts.postgres.lock_holder if facts.postgres else None
-    if holder is None or holder.application != RECOVER:
+    if holder is None or holder.application != _RECOVERY_SESSION:
         return None
 
     status = facts.sample.reconciliation
     delivers = relayed(facts) or (facts.slot is not None and facts.slot.active)
     is_intact = (delivers or _can_resume(facts)) and not (status and status.missing)
 
-    cause = f"outboxctl recover is running (pid {holder.pid} on the database server)"
+    cause = f"{outboxctl('recover')} is running (pid {holder.pid} on the database server)"
     if not delivers:
         cause += ", and new events wait until the connector starts again"
     return Diagnosis(
@@ -101,7 +104,7 @@ def maintenance_overdue(facts: Facts) -> Diagnosis | None:
         NextStep(
             "run this command now as the table's owner. Schedule it daily, unless the watch or the relay "
             "does the maintenance. If the command cannot prune some old rows, it prints the reason",
-            ("outboxctl prune",),
+            (outboxctl("prune"),),
         ),
     )
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, size
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unchanged_seconds, unchanged_since
 from outbox_pipeline.watch.estimates.pins import oldest_writer
@@ -23,7 +24,7 @@ from outbox_pipeline.watch.rules import (
 from outbox_pipeline.watch.rules.figures import disk_figures, wal_figures, wal_limit
 from outbox_pipeline.watch.rules.next_steps import SPEED_UP, look_at, look_at_connector, look_at_slot
 from outbox_pipeline.watch.sources.sample import PostgresSample
-from outbox_pipeline.watch.verdict import End, SecondsLeft, rank
+from outbox_pipeline.watch.verdict import End, SecondsLeft
 
 
 @VerdictKind(
@@ -188,7 +189,7 @@ def time_running_out(facts: Facts) -> Diagnosis | None:
         return None
 
     explanation = "No cause was found"
-    step = NextStep("see which slot keeps WAL", ("outboxctl slots",))
+    step = NextStep("see which slot keeps WAL", (outboxctl("slots"),))
     if causes := list(_likely_causes(facts, slot, left)):
         explanation = "Likely cause: " + "; or ".join(cause for cause, _ in causes)
         _, step = causes[0]
@@ -245,11 +246,11 @@ def without_explained(findings: list[Finding]) -> list[Finding]:
     identifies the cause and is at least as severe.
     """
     causes = [finding for finding in findings if Effect.WAL_GROWS in declared()[finding.code].effect]
-    worst_rank = max((rank(finding.severity) for finding in causes), default=-1)
+    worst_rank = max((finding.severity.rank for finding in causes), default=-1)
     return [
         finding
         for finding in findings
-        if finding.code != "time_running_out" or rank(finding.severity) > worst_rank
+        if finding.code != "time_running_out" or finding.severity.rank > worst_rank
     ]
 
 
@@ -261,7 +262,7 @@ def _likely_causes(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tupl
 
     if facts.sample.snapshot_session is not None:
         advice = "allow enough WAL space for the snapshot to finish. A restart would repeat the snapshot"
-        yield "the connector is taking a snapshot", NextStep(advice, ("outboxctl slots",))
+        yield "the connector is taking a snapshot", NextStep(advice, (outboxctl("slots"),))
         return
 
     if (holder := facts.pin) is not None:

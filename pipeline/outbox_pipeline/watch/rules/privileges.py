@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from outbox_connectors.checks.codes import Trait, has_trait
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.task_failures import RESTART
-
-PRIVILEGE_CODES = ("no_replication", "unreadable_table")
 
 
 def missing_privilege(facts: Facts) -> tuple[str, NextStep] | None:
@@ -26,6 +25,6 @@ def missing_privilege(facts: Facts) -> tuple[str, NextStep] | None:
         return None
 
     for problem in facts.postgres.problems:
-        if problem.code in PRIVILEGE_CODES:
+        if has_trait(problem, Trait.PRIVILEGE):
             return problem.cause, replace(problem.next_step, commands=(*problem.next_step.commands, RESTART))
     return None

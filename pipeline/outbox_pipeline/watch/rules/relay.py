@@ -6,8 +6,8 @@ from dataclasses import replace
 from math import inf
 
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
-from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration, number
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.watch.estimates.facts import SECOND_LOOK_SECONDS, Facts, rate
 from outbox_pipeline.watch.rules import (
     Diagnosis,
@@ -21,8 +21,8 @@ from outbox_pipeline.watch.rules import (
 )
 from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, RelaySample
 
-START = "outboxctl relay"
-LIST_DEAD_LETTERS = "outboxctl dead-letters outbox list"
+START = outboxctl("relay")
+LIST_DEAD_LETTERS = outboxctl("dead-letters outbox list")
 _START_BROKERS = "start the brokers; the relay resumes automatically"
 _STEPS_OF_A_SWITCH = frozenset({"slot_missing", "connector_stopped", "connector_down", "catching_up"})
 
@@ -93,7 +93,7 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     publisher = "connector" if to == "cdc" else "relay"
     return Diagnosis(
         f"a switch of the outbox to the {publisher} was interrupted, so nothing is being published",
-        NextStep("finish the switch", (shell.command("outboxctl switch --to {}", to),)),
+        NextStep("finish the switch", (outboxctl("switch --to {}", to),)),
         evidence={"slot": facts.slot is not None, "stored": relay.stored.publisher if relay.stored else None},
         details=(_backlog(relay),),
     )
@@ -122,7 +122,7 @@ def two_publishers(facts: Facts) -> Diagnosis | None:
             "created",
             NextStep(
                 "remove the published rows from the outbox and drop the slot, then start the relay again",
-                ("outboxctl switch --to relay",),
+                (outboxctl("switch --to relay"),),
             ),
             evidence={"workers": relay.workers, "slot_active": facts.slot.active},
             severity=Severity.WARNING if facts.slot.active and not relay.workers else Severity.CRITICAL,
@@ -132,7 +132,7 @@ def two_publishers(facts: Facts) -> Diagnosis | None:
         return Diagnosis(
             f"the relay publishes outbox {names.table}, but connector {names.connector} is {connect.state}. "
             "The connector creates a slot when its task starts, and then publishes the same rows",
-            NextStep("stop the connector", ("outboxctl connectors stop",)),
+            NextStep("stop the connector", (outboxctl("connectors stop"),)),
             evidence={"connector_state": connect.state, "workers": relay.workers},
             severity=Severity.CRITICAL if connect.has_running_task else Severity.WARNING,
         )
@@ -159,7 +159,7 @@ def relay_not_running(facts: Facts) -> Diagnosis | None:
         f"no relay worker is running, so outbox {facts.names.table} is not being published",
         NextStep(
             "start the relay with the same options as before, and keep it running as a service",
-            (START,) if relay.set_up else (f"{START} --init", START),
+            (START,) if relay.set_up else (outboxctl("relay --init"), START),
         ),
         evidence={"workers": 0, "stripes": relay.stripes, "oldest_seconds": relay.oldest_seconds},
         details=(_backlog(relay),),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from outbox_connectors.findings import Detail, NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, number, size
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.servers.postgres import catalog
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
 from outbox_pipeline.servers.postgres.providers import WAL_LIMIT, Provider
@@ -462,7 +463,7 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
         f"{used} of {limit} replication slots are in use (max_replication_slots){example}",
         NextStep(
             "drop an unused slot, but only after its owner confirms that it is no longer needed",
-            ("outboxctl slots",),
+            (outboxctl("slots"),),
         ),
         evidence={"used": used, "max_replication_slots": limit},
         is_precaution=True,
@@ -512,7 +513,7 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
         return Diagnosis(
             f"slot {slot.name} was created without failover, so no standby keeps a copy. The slot will be "
             "lost in a failover",
-            NextStep("see how to enable failover for the slot", ("outboxctl plan",)),
+            NextStep("see how to enable failover for the slot", (outboxctl("plan"),)),
             evidence={"failover": slot.failover},
             is_precaution=True,
         )

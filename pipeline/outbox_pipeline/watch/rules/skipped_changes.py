@@ -9,11 +9,12 @@ from functools import lru_cache
 from math import ceil
 
 from outbox_connectors import checks
+from outbox_connectors.checks.codes import Trait, has_trait
 from outbox_connectors.connector.config_view import passes_filters, understands_filters
 from outbox_connectors.definition import HEARTBEAT_SUFFIX
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
-from outbox_pipeline.database_checks.connector_checks import ROUTER_COLUMN_CODES, unpublished_tables
+from outbox_pipeline.database_checks.connector_checks import unpublished_tables
 from outbox_pipeline.servers.postgres.positions import RECOVER
 from outbox_pipeline.servers.state.gap_table import Gap, described
 from outbox_pipeline.servers.state.scope import write_off_command
@@ -171,7 +172,7 @@ def _router_does_not_fit(facts: Facts) -> Finding | None:
         return None
     if any(task.state == "FAILED" for task in facts.connect.tasks):
         return None
-    return next((problem for problem in facts.postgres.problems if problem.code in ROUTER_COLUMN_CODES), None)
+    return next((one for one in facts.postgres.problems if has_trait(one, Trait.ROUTER_COLUMN)), None)
 
 
 @lru_cache(maxsize=1024)  # called for every sample of every connector

@@ -12,11 +12,12 @@ from outbox_connectors.connector.config_view import FOLLOW_THE_SLOT
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, size
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.database_checks.database_checks import LATE_PUBLICATION
+from outbox_pipeline.servers.plan import APPLY
 from outbox_pipeline.servers.postgres import catalog, lsn, shard_layout
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.postgres.positions import (
-    APPLY,
     RECOVER,
     RECOVERY,
     SET_UP,
@@ -124,7 +125,8 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
         return Diagnosis(
             "no events are being published, because the relay has never run and there is no replication slot",
             NextStep(
-                "start the relay. To use a connector instead, run outboxctl apply", ("outboxctl relay",)
+                sentence("start the relay. To use a connector instead, run {}", outboxctl("apply")),
+                (outboxctl("relay"),),
             ),
         )
 

@@ -9,9 +9,9 @@ from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep, Severity
-from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration, size
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.database_checks import missing_heartbeat
 from outbox_pipeline.servers.postgres.positions import SET_UP
 from outbox_pipeline.servers.postgres.shell_commands import ADOPT
@@ -43,7 +43,7 @@ LET_CONNECT_CREATE = (
 )
 _CHECK_KAFKA = NextStep(
     f"check the topics, ACLs and brokers. If they are fine and delivery is still stalled, {_RESTART_WORKER}",
-    ("outboxctl doctor",),
+    (outboxctl("doctor"),),
 )
 
 
@@ -369,7 +369,7 @@ def _why_not_taken(facts: Facts) -> str:
         "PostgreSQL is still decoding a large transaction"
     )
     if facts.names.external:
-        reason += ". The connector may also be paused, or may not match the output of outboxctl render"
+        reason += f". The connector may also be paused, or may not match the output of {outboxctl('render')}"
     # Measured on Debezium 3.2: a task that stops while Kafka is down keeps its connection to the slot.
     return reason + ". Alternatively, a task that was stopped during an outage may still hold the slot"
 
@@ -516,13 +516,13 @@ def _heartbeat_step(facts: Facts) -> NextStep:
         return missing_heartbeat.ON_STANDBY
     if facts.names.heartbeat_sender and not facts.sample.why_no_heartbeat:
         return NextStep(
-            "keep the watch running as a service, because it sends the heartbeats", ("outboxctl watch",)
+            "keep the watch running as a service, because it sends the heartbeats", (outboxctl("watch"),)
         )
     if facts.sample.why_no_heartbeat and not facts.sample.why_foreign:
         return SET_UP
     if facts.names.heartbeat_sender:
         advice = "the connector is not set up for heartbeats yet. Review the plan, then apply it"
-        return NextStep(advice, ("outboxctl plan",))
+        return NextStep(advice, (outboxctl("plan"),))
     return _without_heartbeat_sender(facts)
 
 
@@ -537,22 +537,25 @@ def _without_heartbeat_sender(facts: Facts) -> NextStep:
 
     if any(map(view.is_outbox_heartbeat, view.heartbeat_tables)):
         return NextStep(
-            "run outboxctl watch as a service, with this connector's definition file and with "
-            "watch.heartbeat_interval set. The watch sends the heartbeats"
+            sentence(
+                "run {} as a service, with this connector's definition file and with "
+                "watch.heartbeat_interval set. The watch sends the heartbeats",
+                outboxctl("watch"),
+            )
         )
 
     if target.has_file or target.capture is not Capture.OUTBOX:
         return NextStep(
             "configure the connector with the heartbeat query printed by the doctor command",
-            ("outboxctl doctor",),
+            (outboxctl("doctor"),),
         )
 
     file, _ = target.adoption()
-    apply, watch = (shell.command("outboxctl -f {} {}", file, name) for name in ("apply", "watch"))
-    advice = (
+    advice = sentence(
         "use the adopt command to write a definition file with a heartbeat table. No server is changed. "
-        f"Review the file and run {apply}. Then keep {watch} running as a service, because it sends the "
-        "heartbeats"
+        "Review the file and run {}. Then keep {} running as a service, because it sends the heartbeats",
+        outboxctl("apply").with_options(("-f", file)),
+        outboxctl("watch").with_options(("-f", file)),
     )
     return NextStep(advice, (ADOPT,))
 

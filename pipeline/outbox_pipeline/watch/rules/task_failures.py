@@ -18,14 +18,16 @@ from enum import StrEnum
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep
 from outbox_connectors.shared.text import shell
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.connect import answers
-from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, RECOVERY
+from outbox_pipeline.servers.plan import APPLY
+from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERY
 from outbox_pipeline.servers.postgres.providers import OWN_SERVER, Provider
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.rules.next_steps import add_table, change_publication, identifier, table
 from outbox_pipeline.watch.sources.sample import WatchedNames
 
-RESTART = "outboxctl connectors restart --failed"
+RESTART = outboxctl("connectors restart --failed")
 DEFAULT_REQUEST_BYTES = 1_048_576  # a producer's max.request.size; the outbox's checks keep rows below it
 FREE_A_WAL_SENDER = (
     "close a replication connection that is not needed, or raise max_wal_senders and restart PostgreSQL"
@@ -316,7 +318,7 @@ def _adjusted_meaning(
         step = NextStep(
             "review the changes first. The apply command did not create this connector, and would "
             "replace its configuration",
-            ("outboxctl plan",),
+            (outboxctl("plan"),),
         )
     return meaning, step
 
@@ -430,8 +432,11 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
     FailureCause.NO_FREE_SLOT: (
         "the server already has as many slots as max_replication_slots allows",
         NextStep(
-            "first drop a slot that is no longer needed (see outboxctl slots), or raise "
-            "max_replication_slots and restart PostgreSQL",
+            sentence(
+                "first drop a slot that is no longer needed (see {}), or raise max_replication_slots and "
+                "restart PostgreSQL",
+                outboxctl("slots"),
+            ),
             (RESTART,),
         ),
     ),
@@ -540,8 +545,12 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
         "the worker has run out of memory. Either its heap is too small for the load, or one row, logical "
         "message or transaction is very large",
         NextStep(
-            f"{_LARGER_HEAP}. If the task fails again, run {RECOVER} to publish the waiting events from the "
-            "table and move the connector past the large change",
+            sentence(
+                "{}. If the task fails again, run {} to publish the waiting events from the table and move "
+                "the connector past the large change",
+                _LARGER_HEAP,
+                RECOVER,
+            ),
             (RESTART,),
         ),
     ),

@@ -21,6 +21,7 @@ from confluent_kafka import KafkaException
 from outbox_connectors.definition import Capture, Definition, RowPolicy
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.findings import Finding, FindingKind, Severity
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
 from outbox_pipeline.servers.postgres import lsn
@@ -42,10 +43,11 @@ from outbox_pipeline.watch.sources.kafka import NO_GROUP
 
 APPLICATION_NAME = "outboxctl gaps"
 SLOT_RECREATED = "slot_recreated"
-_STORED_LOCALLY = (
-    "a loss of events is recorded only on this machine, because it could not be stored in the database. "
-    "To accept the loss, run outboxctl write-off on this machine, as the same user and with the same "
-    "definition file or connection options"
+_STORED_LOCALLY = sentence(
+    "a loss of events is recorded only on this machine, because it could not be stored in the database. To "
+    "accept the loss, run {} on this machine, as the same user and with the same definition file or "
+    "connection options",
+    outboxctl("write-off"),
 )
 
 
@@ -166,7 +168,7 @@ class GapMemory:
 
         notes = facts.notes
         if on_machine and facts.names.capture is Capture.OUTBOX:
-            notes += (_STORED_LOCALLY,)
+            notes += (str(_STORED_LOCALLY),)
         try:
             known |= self._store_unstored(facts)
         except OSError as error:
@@ -313,10 +315,12 @@ def _seen(gap: Gap, earlier: Gap | None, now: Point) -> Gap:
     if earlier is None:
         return replace(gap, seen_at=now.at, id=int(now.at * 1000), server=now.system_identifier)
 
-    cause = earlier.cause
-    if gap.cause not in cause and not gap.needs_repair:
-        cause = f"{cause}; {gap.cause}"
-    return replace(earlier, cause=cause, id=int(now.at * 1000), server=now.system_identifier)
+    causes = earlier.causes or (earlier.cause,)
+    if gap.cause not in causes and not gap.needs_repair:
+        causes += (gap.cause,)
+    return replace(
+        earlier, cause="; ".join(causes), causes=causes, id=int(now.at * 1000), server=now.system_identifier
+    )
 
 
 def _have_one_subject(gap: Gap, other: Gap) -> bool:

@@ -118,4 +118,4 @@ def _is_undecided(assessment: Assessment) -> bool:
         return False
     if assessment.facts.postgres is not None and assessment.facts.postgres.lock is not None:
         return False
-    return bool(status.in_flight or status.waiting_for) or not delivery.is_current(assessment.facts)
+    return bool(status.in_flight or status.awaited) or not delivery.is_current(assessment.facts)

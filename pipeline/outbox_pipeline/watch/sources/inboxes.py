@@ -13,6 +13,7 @@ from psycopg import errors
 from psycopg.sql import Identifier
 
 from outbox_connectors.errors import Refused
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import inboxes, trust
 from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters, InboxAccess, SavedPosition
@@ -21,7 +22,7 @@ from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, GroupDead
 TIME_SHARE: Final = 0.01  # the share of the time that may go into counting, which scans the catalog
 # These errors leave the session usable: a revoked privilege, a dropped or locked table, a time-out.
 _FAILED_READS: Final = (errors.ProgrammingError, errors.LockNotAvailable, errors.QueryCanceled)
-_GRANT: Final = "outboxctl apply or relay --init grants that to the roles in watch.roles"
+_GRANT: Final = sentence("{} or relay --init grants that to the roles in watch.roles", outboxctl("apply"))
 _TRUST: Final = "to trust the application's role, set outbox.owner to it, or make it the owner of the schema"
 
 
@@ -73,7 +74,7 @@ class InboxSource:
 
     def _count_in(self, conn: Connection, inbox: InboxAccess) -> list[ConsumerDeadLetters]:
         if not (inbox.uses_schema and inbox.may_count):
-            raise Refused("may not be read by this role", remedy=_GRANT)
+            raise Refused("may not be read by this role", remedy=str(_GRANT))
         try:
             counts = inboxes.count_dead_letters(conn, inbox, self._groups, DEAD_LETTERS_COUNTED)
             if inbox.may_read_progress:

@@ -17,6 +17,7 @@ from psycopg import sql as composed
 from outbox_connectors.definition import OutboxColumns, TableName
 from outbox_connectors.errors import AccessDenied, Refused, Unreachable
 from outbox_connectors.findings import Finding
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql
 from outbox_pipeline.connect import source_server
 from outbox_pipeline.database_checks import captured_table, missing_heartbeat
@@ -508,7 +509,7 @@ class TablesSource(_ConnectedSource):
             reason = (
                 f"the connector's {self._moved[0]} has changed, so the connector now reads a different slot"
             )
-            return UnreachableSource("postgres", reason, "restart outboxctl watch", refused=True)
+            return UnreachableSource("postgres", reason, f"restart {outboxctl('watch')}", refused=True)
 
         if config is not None and _filters(config) != _filters(self._config):
             self._reconfigured_at = time.monotonic()

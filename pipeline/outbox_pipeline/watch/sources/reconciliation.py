@@ -40,7 +40,7 @@ class ReconciliationSource:
         self._lock = threading.Lock()
         self._running: futures.Future[None] | None = None
         self._latest: ReconciliationStatus | None = None
-        self._initial = ReconciliationStatus(waiting_for="PostgreSQL")  # until the catalog has been read
+        self._initial = ReconciliationStatus().awaiting_server("PostgreSQL")  # until the catalog is read
         if definition.ownership.has_outbox and definition.outbox.rows is RowPolicy.DELETED:
             self._initial = replace(self._initial, rows_kept=False, kept_since=None)
 
@@ -85,7 +85,9 @@ class ReconciliationSource:
         """Run `step` and store its result in `_latest`. An OutboxError is stored instead of being raised."""
         try:
             if self._latest is None:  # what is known to be missing must be reported even if Kafka hangs
-                self._latest = replace(self._reconciler.status(), compared_until=None, waiting_for="Kafka")
+                self._latest = replace(self._reconciler.status(), compared_until=None).awaiting_server(
+                    "Kafka"
+                )
             self._latest = step()
         except UnknownFormat as error:
             cause = f"{error.where}: {error.problem}"
@@ -100,7 +102,7 @@ class ReconciliationSource:
         except OutboxError as error:
             with suppress(OutboxError):
                 self._latest = self._reconciler.status()
-            self._latest = replace(self._latest or self._initial, waiting_for=f"a server ({error})")
+            self._latest = (self._latest or self._initial).awaiting_server(f"a server ({error})")
 
     def _send_heartbeat(self) -> None:
         """Commit a heartbeat for each shard, in a separate session. Errors are ignored."""

@@ -11,7 +11,7 @@ from typing import Any
 from outbox_connectors.shared.text import shell
 
 
-def outboxctl_invocation(options: Mapping[str, Any]) -> str:
+def outboxctl_invocation(options: Mapping[str, Any]) -> shell.Command:
     """Return the prefix for a suggested outboxctl command, based on the running command's options."""
     if Path(sys.argv[0]).name == "manage.py":
         program = [sys.argv[0]]

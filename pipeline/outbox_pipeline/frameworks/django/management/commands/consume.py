@@ -58,7 +58,7 @@ class Command(BaseCommand):
             connections.close_all()  # workers are forked, and must not share a connection
             together.run(apps, workers, address)
         except OutboxError as error:
-            raise CommandError(shell.as_invoked(str(error)), returncode=error.exit_code) from error
+            raise CommandError(str(error), returncode=error.exit_code) from error
 
 
 def _only_value(options: dict[str, Any], name: str, default: object) -> Any:
