@@ -1,18 +1,15 @@
-"""The result type of all checks: a finding with a code, a severity, a cause and a next step."""
+"""A problem and what to do about it, and the finding that reports it under a code and a severity."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
 from outbox_connectors.shared.text.shell import MAX_COMMAND_BYTES, Command, Sentence, sentence
 
-SUMMARY_CHARACTERS = 140  # with a severity and a code, this fills two lines of 100 columns
-_ASIDE = re.compile(r'\([^()]*\)|"[^"]*"')
-_END_OF_SENTENCE = re.compile(r"; |\. (?=[A-Z])")
+HEADLINE_CHARACTERS = 140  # with a severity and a code, this fills two lines of 100 columns
 
 
 class Severity(StrEnum):
@@ -101,15 +98,81 @@ class Detail(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
-    """The result of a check, worded so that a user can understand it without the manual.
+class Problem:
+    """Something that is wrong and what to do about it, worded so that a user needs no manual.
 
-    The first sentence of `cause`, up to a full stop or a semicolon, says what is wrong and must make sense
-    alone. Any further sentences explain it, and are shown below the figures in `details`. `next_step` is
-    empty if no action is needed. `source` cites the supporting documentation or measurement. `evidence` holds
-    the observed values.
+    `summary` says what is wrong in one short sentence, and must make sense alone. `reason` continues it after
+    a colon. The sentences of `explanation` are shown below the figures in `details`. None of them ends with a
+    full stop. `next_step` is empty if no action is needed. `evidence` holds the observed values.
 
-    `is_precaution` marks a potential problem. Such findings are listed after current problems.
+    A `severity` of None leaves it to whoever reports the problem.
+    """
+
+    summary: str
+    next_step: NextStep = field(default_factory=NextStep)
+    evidence: Mapping[str, object] = field(default_factory=dict, hash=False)
+    severity: Severity | None = None
+    _: KW_ONLY
+    reason: str = ""
+    explanation: tuple[str, ...] = ()  # empty sentences are dropped
+    details: tuple[Detail, ...] = ()
+    stalled: float | None = None  # the seconds for which delivery has stood still; may raise the severity
+    is_precaution: bool = False  # a potential problem, which is listed after the current ones
+    lacks_privilege: bool = False  # a role with more privileges would not have the problem
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "explanation", tuple(filter(None, self.explanation)))
+
+    @classmethod
+    def of(cls, problem: Problem, /, **further: Any) -> Self:
+        """Build an instance from the fields that every `Problem` has, and the `further` ones."""
+        return cls(**{one.name: getattr(problem, one.name) for one in fields(Problem)} | further)
+
+    @property
+    def sentences(self) -> tuple[str, ...]:
+        """The summary with its reason, and then the explanation."""
+        return (f"{self.summary}: {self.reason}" if self.reason else self.summary, *self.explanation)
+
+    @property
+    def headline(self) -> str:
+        """The summary, with its reason if there is room for it."""
+        first = self.sentences[0]
+        return first if len(first) <= HEADLINE_CHARACTERS else self.summary
+
+    @property
+    def cause(self) -> str:
+        """All sentences as running text."""
+        first, *others = self.sentences
+        return first + "".join(f". {text}" if text[0].isupper() else f"; {text}" for text in others)
+
+    @property
+    def one_line(self) -> str:
+        """The cause and its details on a single line, for output such as JSON."""
+        return "; ".join((self.cause, *(f"{label}: {text}" for label, text in self.details)))
+
+    def explained(self, *sentences: str) -> Self:
+        """Return a copy with these sentences at the end of the explanation."""
+        return replace(self, explanation=(*self.explanation, *sentences))
+
+    def introduced(self, words: str) -> Self:
+        """Return a copy whose summary starts with `words`, such as "shard 1 of 2: "."""
+        return replace(self, summary=words + self.summary)
+
+    def labelled(self) -> list[Detail]:
+        """Return what is shown below the headline: the details, and then the rest of the cause."""
+        rest = self.explanation if self.headline == self.sentences[0] else (self.reason, *self.explanation)
+        return [
+            *self.details,
+            *(Detail("" if number else "detail", text) for number, text in enumerate(rest)),
+        ]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding(Problem):
+    """The result of a check: a problem with a code and a severity.
+
+    `source` cites the supporting documentation or measurement. `restates` has the codes of the checks whose
+    findings this one repeats.
 
     Three fields are only for findings about a connector's configuration:
 
@@ -120,33 +183,12 @@ class Finding:
     """
 
     code: str
-    severity: Severity
-    cause: str
-    next_step: NextStep = field(default_factory=NextStep)
+    severity: Severity = field()
     source: str = ""
-    evidence: Mapping[str, object] = field(default_factory=dict, hash=False)
+    restates: tuple[str, ...] = ()
     kind: FindingKind | None = None
     assumes: tuple[str, ...] = ()
     any_format: bool = False
-    details: tuple[Detail, ...] = ()
-    is_precaution: bool = False
-
-    @property
-    def summary(self) -> str:
-        """The first sentence of the cause."""
-        return _sentences(self.cause)[0]
-
-    @property
-    def one_line(self) -> str:
-        """The cause and its details on a single line, for output such as JSON."""
-        return "; ".join((self.cause, *(f"{label}: {text}" for label, text in self.details)))
-
-    def labelled(self) -> list[Detail]:
-        """Return what is shown below the summary: the details, and then the rest of the cause."""
-        rows = list(self.details)
-        for number, text in enumerate(_sentences(self.cause)[1:]):
-            rows.append(Detail("" if number else "detail", text))
-        return rows
 
     def document(self) -> dict[str, object]:
         return {
@@ -163,20 +205,3 @@ class Finding:
 def worst(findings: Iterable[Finding]) -> Severity:
     """Return the severity of the worst finding, or OK if there is none."""
     return Severity.OK.at_least(*(finding.severity for finding in findings))
-
-
-def _sentences(text: str) -> list[str]:
-    """Split text into sentences. Text inside parentheses or quotes is never split.
-
-    A long first sentence is also split at a colon.
-    """
-    masked = _ASIDE.sub(lambda aside: "_" * len(aside[0]), text)
-    ends = [match.start() for match in _END_OF_SENTENCE.finditer(masked)]
-    ends.append(len(text))
-
-    colon = masked.rfind(": ", 0, SUMMARY_CHARACTERS)
-    if ends[0] > SUMMARY_CHARACTERS and colon >= SUMMARY_CHARACTERS // 4:  # an earlier one ends a mere prefix
-        ends.insert(0, colon)
-
-    starts = [0, *(end + len("; ") for end in ends[:-1])]
-    return [text[start:end] for start, end in zip(starts, ends, strict=True)]

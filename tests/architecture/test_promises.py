@@ -466,7 +466,7 @@ def test_json_fields_of_the_status_command_are_unchanged() -> None:
 
 
 def test_json_fields_of_a_diagnostic_finding_are_unchanged() -> None:
-    found = Finding("slot_lost", Severity.CRITICAL, "slot shop is lost").document()
+    found = Finding("slot shop is lost", code="slot_lost", severity=Severity.CRITICAL).document()
     assert set(found) == FINDING_FIELDS
     assert found["next_step"] == {"advice": "", "commands": []}
 

@@ -28,7 +28,7 @@ from outbox_connectors.findings import NextStep
 from outbox_pipeline import outbox
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.servers.kafka import topics
-from outbox_pipeline.watch.rules.task_failures import FailureCause
+from outbox_pipeline.watch.rules.failure_causes import FailureCause
 from support.kafka_admin import administrator
 from support.kafka_tools import kafka_tools
 from support.waiting import until

@@ -209,7 +209,7 @@ def test_status_reports_an_unused_slot_ahead_of_the_missing_wal_limit_warning(st
         stage.burn(8)
         _advance(stage)
         verdict = stage.expect("wal_kept_by_other_slot", lambda: _advance(stage))
-    assert "nobodys" in verdict.finding.summary
+    assert "nobodys" in verdict.headline
     assert "wal_unbounded" in [finding.code for finding in verdict.findings]
 
 
@@ -238,7 +238,7 @@ def test_status_reports_a_stalled_wal_archiver_ahead_of_the_missing_wal_limit_wa
     with stage.consumer():
         stage.burn(1)
         stage.burn(1)  # the archiver may have taken the first file with the former command
-        assert "archive_command" in stage.expect("unexplained_wal", stage.insert).finding.summary
+        assert "archive_command" in stage.expect("unexplained_wal", stage.insert).headline
         stage.set(archive_command="true")
         until(lambda: _is_all_archived(stage), "the archiver's return")
         stage.expect("wal_unbounded", lambda: _advance(stage))

@@ -96,7 +96,7 @@ def test_switching_to_the_relay_and_back_never_makes_the_status_critical(scene: 
         assert not scene.critical
         with started(scene, verdict.next_step.command_line) as relay:
             verdict = scene.expect("healthy", steady=3)
-            assert "the relay is publishing" in verdict.finding.one_line
+            assert "the relay is publishing" in verdict.one_line
             assert not verdict.findings
             assert publisher_of(scene) == "relay"
             killed(relay)

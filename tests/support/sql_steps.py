@@ -119,7 +119,7 @@ def _of_the_watch(_: Connection, definition: Definition) -> Iterator[Command | s
     yield from slots.steps_past_publication(definition, SLOT).split(" && ")
     yield from server.WrongSetting(
         FieldChange("", "", ""), "", "ALTER SYSTEM SET wal_level = logical"
-    ).next_step.commands
+    ).problem.next_step.commands
 
     context = task_failures.FailureContext(replace(NAMES, sets_password=False))
     for trace in (Path(__file__).parents[1] / "unit/pipeline/task_traces").glob("*.txt"):

@@ -58,10 +58,10 @@ DEAD_STANDBY = replace(
     confirmed_lsn=None,
 )
 NO_IDENTITY = Finding(
-    "no_replica_identity",
-    Severity.CRITICAL,
     "there is no replica identity on public.tags, so publication shop causes UPDATE and DELETE to fail",
     NextStep("add a primary key"),
+    code="no_replica_identity",
+    severity=Severity.CRITICAL,
 )
 _TOPIC = "outbox.event.order"
 _WAITING: dict[str, Any] = {"oldest_seconds": 90.0, "oldest_free_seconds": 90.0}
@@ -82,7 +82,7 @@ def _to_rabbitmq(answer: DestinationSample | UnreachableSource, **relay: Any) ->
 
 
 def _broker_fault(key: str, cause: str, advice: str) -> list[Sample]:
-    fault = Finding(key, Severity.WARNING, cause, NextStep(advice))
+    fault = Finding(cause, NextStep(advice), code=key, severity=Severity.WARNING)
     return _to_rabbitmq(DestinationSample(faults=(fault,)), **_WAITING)
 
 

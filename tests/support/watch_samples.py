@@ -292,7 +292,7 @@ def verdict(*samples: Sample, thresholds: Thresholds | None = None) -> Verdict:
     """Assess the last sample with the others as its past. Every such case also tests the layout."""
     *past, present = samples
     result = Assessor(thresholds or Thresholds(), history_of(past)).step(present).verdict
-    check_layout(layout.finding_lines(result.finding, COLUMNS), result)
+    check_layout(layout.finding_lines(result, COLUMNS), result)
     return result
 
 

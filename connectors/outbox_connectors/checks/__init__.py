@@ -145,16 +145,16 @@ def releases(*, debezium: Version | None, connect: Version | None, has_outbox: b
     if not losses:
         return []
 
-    cause = f"Debezium {debezium} can lose rows without an error: {'; '.join(losses)}. "
+    cause = f"Debezium {debezium} can lose rows without an error: {losses[0]}"
     remedy = f"upgrade to {FIXES_COPY_PAGES} or later"
     if has_outbox:
-        cause += f"The reconciliation detects such rows, and {outboxctl('recover')} publishes them"
+        outlook = f"The reconciliation detects such rows, and {outboxctl('recover')} publishes them"
         remedy += (
             f"; until then, keep the outbox's row trigger and let {outboxctl('watch')} send the heartbeats"
         )
     else:
-        cause += "Without an outbox, such rows cannot be identified"
-    return [mistake("old_debezium", W, cause, remedy, _VERSIONS)]
+        outlook = "Without an outbox, such rows cannot be identified"
+    return [mistake("old_debezium", W, cause, remedy, _VERSIONS, explanation=(*losses[1:], outlook))]
 
 
 def retention(
@@ -184,22 +184,26 @@ def retention(
         if expires and re.fullmatch("[0-9]{1,19}", kept) and int(kept) <= outbox_ms:
             cause = (
                 f"topic {spec.name} keeps records for {kept} ms, which is not longer than outbox.retention "
-                f"({outbox_ms} ms): {effect}"
+                f"({outbox_ms} ms)"
             )
             remedy = f"set its retention.ms well above {outbox_ms}, lower outbox.retention, or {accept}"
-            findings.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))
+            findings.append(
+                mistake("short_retention", W, cause, remedy, "Kafka topic configuration", reason=effect)
+            )
 
         size = spec.config.get("retention.bytes", "-1")
         if expires and re.fullmatch("[0-9]{1,19}", size):
             cause = (
                 f"topic {spec.name} has retention.bytes={size}, so it can remove records that are younger "
-                f"than outbox.retention: {effect}"
+                f"than outbox.retention"
             )
             remedy = f"set its retention.bytes to -1, or {accept}"
-            findings.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))
+            findings.append(
+                mistake("short_retention", W, cause, remedy, "Kafka topic configuration", reason=effect)
+            )
 
     if hidden := [spec.name for spec in live if not spec.config]:
         cause = f"the retention of {some_of(hidden)} was not checked, because Kafka denied access"
         step = NextStep("grant this Kafka user DESCRIBE_CONFIGS on the event topics")
-        findings.append(Finding("topics_not_checked", Severity.OK, cause, step))
+        findings.append(Finding(cause, step, code="topics_not_checked", severity=Severity.OK))
     return findings

@@ -18,10 +18,12 @@ MEASURED: Final = "measured on Debezium 3.7.0.Final"
 def mistake(
     code: str,
     severity: Severity,
-    cause: str,
+    summary: str,
     advice: str | Sentence,
     source: str = MEASURED,
     *,
+    reason: str = "",
+    explanation: tuple[str, ...] = (),
     kind: FindingKind | None = None,
     assumes: tuple[str, ...] = (),
     any_format: bool = False,
@@ -33,7 +35,18 @@ def mistake(
     `any_format` if the finding also applies to custom record formats and to connectors without an outbox.
     """
     kind = kind or row_of(code).kind
-    return Finding(code, severity, cause, NextStep(advice), source, {}, kind, assumes, any_format)
+    return Finding(
+        summary,
+        NextStep(advice),
+        reason=reason,
+        explanation=explanation,
+        code=code,
+        severity=severity,
+        source=source,
+        kind=kind,
+        assumes=assumes,
+        any_format=any_format,
+    )
 
 
 def mentioned(findings: Iterable[Finding], *, everything: bool = False) -> tuple[Finding, ...]:

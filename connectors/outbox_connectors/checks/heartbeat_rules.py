@@ -91,9 +91,10 @@ def _rejection(view: View, cause: str, advice: str) -> Finding:
     return mistake(
         "heartbeat_rejected",
         W if is_tolerated else C,
-        f"{cause}: {effect}",
+        cause,
         advice,
         "measured on Kafka Connect 4.3.1",
+        reason=effect,
         assumes=("topic.heartbeat.prefix", "errors.tolerance"),
         any_format=True,
     )

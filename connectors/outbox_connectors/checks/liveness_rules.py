@@ -61,17 +61,17 @@ def _query(view: View) -> Iterator[Finding]:
     if message is None:
         if any(map(view.is_heartbeat_target, view.heartbeat_tables)):
             return
-        cause = (
-            f"{_QUERY} writes to a table; that advances the slot only if the table is published and the "
-            "connector's role may write to it"
+        cause = f"{_QUERY} writes to a table"
+        explanation = (
+            "that advances the slot only if the table is published and the connector's role may write to it",
         )
-        yield mistake("heartbeat_query", W, cause, _TABLE)
+        yield mistake("heartbeat_query", W, cause, _TABLE, explanation=explanation)
     elif message[1].lower() not in ("false", "f"):
-        cause = (
-            f"{_QUERY} sends transactional messages; the connector then stores offsets at a COMMIT, and a "
-            "restart from such an offset can lose rows"
+        cause = f"{_QUERY} sends transactional messages"
+        explanation = (
+            "the connector then stores offsets at a COMMIT, and a restart from such an offset can lose rows",
         )
-        yield mistake("heartbeat_query", W, cause, _TABLE, "Debezium dbz#76")
+        yield mistake("heartbeat_query", W, cause, _TABLE, "Debezium dbz#76", explanation=explanation)
 
 
 def _often(view: View) -> Iterator[Finding]:

@@ -124,7 +124,7 @@ def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
     routed = sorted(table for table in tables if router_of(view, table) == alias)
     if len(routed) > max(len(_named_as_outbox(view)), 1):
         cause = f"predicate {name} lets {some_of(routed)} reach EventRouter, which accepts only outbox rows"
-        yield replace(_no_predicate(view, alias), cause=cause)
+        yield replace(_no_predicate(view, alias), summary=cause, reason="", explanation=())
 
 
 def _no_predicate(view: View, alias: str) -> Finding:
@@ -149,12 +149,14 @@ def _no_predicate(view: View, alias: str) -> Finding:
         finding = mistake("no_predicate", C if has_others else W, cause, remedy, assumes=("transforms",))
         return replace(finding, is_precaution=not has_others)
 
-    cause = (
-        "EventRouter has no predicate, and table.include.list may match several tables. That works if all of "
-        "them are outboxes, but the first row of any other table fails the task"
+    cause = "EventRouter has no predicate, and table.include.list may match several tables"
+    explanation = (
+        "That works if all of them are outboxes, but the first row of any other table fails the task",
     )
     remedy += ". Make sure that the pattern matches every outbox table, and no other table"
-    return mistake("no_predicate", W, cause, remedy, assumes=("transforms",), any_format=True)
+    return mistake(
+        "no_predicate", W, cause, remedy, assumes=("transforms",), any_format=True, explanation=explanation
+    )
 
 
 def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
@@ -203,9 +205,9 @@ def _placements(view: View) -> Iterator[Finding]:
         missing = [entry for entry in PLACEMENT.split(",") if entry not in placed]
         if missing:
             names = ", ".join(entry.partition(":")[0] for entry in missing)
-            cause = f"headers of this project's record format are missing: {names}"
+            cause = "headers of this project's record format are missing"
             remedy = f"set transforms.{alias}.table.fields.additional.placement={PLACEMENT}"
-            yield mistake("contract_headers", C, cause, remedy, "the contract")
+            yield mistake("contract_headers", C, cause, remedy, "the contract", reason=names)
         elif placed[: len(PLACEMENT.split(","))] != PLACEMENT.split(","):
             cause = "the headers are ordered differently from this project's record format"
             yield mistake("contract_headers", W, cause, f"use {PLACEMENT}", "the contract")
@@ -372,9 +374,13 @@ def _value_converter(view: View) -> Iterator[Finding]:
             )
         else:
             severity = W if converter else C
-            text = "may not write the payload unchanged; the right converter depends on the payload's type"
             yield mistake(
-                "value_converter", severity, f"{shown} {text}", _ASK_TYPE, assumes=("value.converter",)
+                "value_converter",
+                severity,
+                f"{shown} may not write the payload unchanged",
+                _ASK_TYPE,
+                explanation=("the right converter depends on the payload's type",),
+                assumes=("value.converter",),
             )
 
     if converter in DELEGATING_CONVERTERS and not view.get("value.converter.delegate.converter.type"):

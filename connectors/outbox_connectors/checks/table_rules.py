@@ -76,8 +76,15 @@ def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
     loses = view.older_than(FIXES_COPY_PAGES)
     severity = Severity.CRITICAL if loses else Severity.WARNING
     cause = "the outbox has no row trigger, so rows that COPY writes to the same page share one WAL position"
-    cause += "; a restart in the middle of such a page loses its remaining rows" if loses else ""
-    yield mistake("no_row_trigger", severity, cause, f"run {outboxctl('apply')}", "Debezium dbz#1554")
+    effect = "a restart in the middle of such a page loses its remaining rows" if loses else ""
+    yield mistake(
+        "no_row_trigger",
+        severity,
+        cause,
+        f"run {outboxctl('apply')}",
+        "Debezium dbz#1554",
+        explanation=(effect,),
+    )
 
 
 def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
@@ -128,12 +135,13 @@ def router_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
         elif types and _is_other_type(column, types) and not view.get("converters"):
             cause = (
                 f"the Event Router needs column {name} ({option}) as {types[0]}, but in {where} it is "
-                f"{column.sql_type}: the first row fails the task"
+                f"{column.sql_type}"
             )
+            reason = "the first row fails the task"
             advice = f"set {key} to a column of type {types[0]}"
             if option == _TIMESTAMP:
                 advice = f"remove {key}, or set it to a column of type {types[0]}"
-            yield mistake("column_type", C, cause, advice, "EventRouter", assumes=(key,))
+            yield mistake("column_type", C, cause, advice, "EventRouter", assumes=(key,), reason=reason)
 
 
 def _needed_columns(view: View, alias: str) -> Iterator[tuple[str, str, tuple[str, ...]]]:

@@ -47,9 +47,10 @@ def _rejected_tombstones(view: View) -> Iterator[Finding]:
     yield mistake(
         "tombstone_rejected",
         W if is_tolerated or doubtful else C,
-        f"transformation {rejecting[0]} fails on the tombstone of a deleted row: {effect}",
+        f"transformation {rejecting[0]} fails on the tombstone of a deleted row",
         f"let tombstones pass unchanged, with their original key: set {', '.join(settings)}",
         "measured on Kafka Connect 4.3.1",
+        reason=effect,
         assumes=("tombstones.on.delete", "skipped.operations", "errors.tolerance"),
         any_format=True,
     )

@@ -49,6 +49,8 @@ class Expectation:
     cause: str
     source: str = MEASURED
     advice: str = ""  # appended to the remedy "set KEY=VALUE"
+    reason: str = ""
+    explanation: tuple[str, ...] = ()
 
 
 _MAY_HAVE_DROPPED: Final = (
@@ -67,12 +69,14 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "slot_drop_on_stop", "slot.drop.on.stop", ("false",), "false", C,
-        "drops the slot at every rebalance, update and restart; rows written before it is recreated are lost",
+        "drops the slot at every rebalance, update and restart",
+        explanation=("rows written before it is recreated are lost",),
     ),
     Expectation(
         "publication_autocreate", "publication.autocreate.mode", ("disabled",), "all_tables", W,
-        "lets Debezium manage the publication: all_tables breaks UPDATE on tables without a key, and "
-        "filtered removes tables that were added by hand",
+        "lets Debezium manage the publication",
+        reason="all_tables breaks UPDATE on tables without a key, and filtered removes tables that were "
+        "added by hand",
     ),
     Expectation(
         "lsn_flush_mode", "lsn.flush.mode", ("connector", "connector_and_driver"), "connector", C,
@@ -104,7 +108,8 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "conversion_failures", "event.converting.failure.handling.mode", ("fail",), "warn", W,
-        "turns a value that cannot be converted into NULL: a payload becomes a tombstone",
+        "turns a value that cannot be converted into NULL",
+        reason="a payload becomes a tombstone",
     ),
     Expectation(
         "logged_payloads", "errors.log.include.messages", ("false",), "false", W,
@@ -130,8 +135,8 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "key_converter", "key.converter", (STRING_CONVERTER,), "", C,
-        "encodes the key differently, which changes its partition: events can be reordered if a topic "
-        "holds keys in both formats",
+        "encodes the key differently, which changes its partition",
+        reason="events can be reordered if a topic holds keys in both formats",
     ),
     Expectation(
         "header_converter", "header.converter",
@@ -159,7 +164,16 @@ def _expectations(view: View) -> Iterator[Finding]:
         remedy = f"set {wanted.key}={wanted.good[0]}{wanted.advice}"
         if (wanted.key, value.lower()) not in renamed_rules.VALUES:
             cause = f"{shown} {wanted.cause}"
-            yield mistake(wanted.code, wanted.severity, cause, remedy, wanted.source, assumes=(wanted.key,))
+            yield mistake(
+                wanted.code,
+                wanted.severity,
+                cause,
+                remedy,
+                wanted.source,
+                assumes=(wanted.key,),
+                reason=wanted.reason,
+                explanation=wanted.explanation,
+            )
 
 
 def _identity(view: View) -> Iterator[Finding]:
@@ -275,25 +289,29 @@ def _flush_by_driver(view: View) -> Iterator[Finding]:
     if view.streams and mode == "connector_and_driver" and strategy not in FOLLOW_THE_SLOT:
         cause = (
             "lsn.flush.mode=connector_and_driver lets the slot get ahead of the stored offset while the "
-            "captured tables are idle. If that happens, the next restart fails"
+            "captured tables are idle"
         )
+        explanation = ("If that happens, the next restart fails",)
         remedy = (
             f"run {outboxctl('connectors offsets show')}. If the offset is not behind the slot, set "
             "lsn.flush.mode=connector. Otherwise, first wait until the connector has delivered another change"
         )
-        yield mistake("lsn_flush_mode", W, cause, remedy, assumes=keys, any_format=True)
+        yield mistake(
+            "lsn_flush_mode", W, cause, remedy, assumes=keys, any_format=True, explanation=explanation
+        )
 
 
 def _limits(view: View) -> Iterator[Finding]:
     key = "slot.retry.delay.ms"
     if (delay := view.number(key, 10_000)) > 2000:
-        cause = (
-            f"{key} is {delay}, which is more than the recommended 2000: if the previous connection still "
-            "holds the slot at a restart, the connector waits this long before it tries again"
+        cause = f"{key} is {delay}, which is more than the recommended 2000"
+        reason = (
+            "if the previous connection still holds the slot at a restart, the connector waits this long "
+            "before it tries again"
         )
         remedy = f"set {key}=2000"
         kind = _slow(delay, 10_000)
-        yield mistake("slot_retry_delay", W, cause, remedy, kind=kind, assumes=(key,))
+        yield mistake("slot_retry_delay", W, cause, remedy, kind=kind, assumes=(key,), reason=reason)
 
     key = "errors.max.retries"
     if view.number(key, -1) < 0:
@@ -404,8 +422,9 @@ def _overridden_streams(view: View) -> Iterator[Finding]:
 def _misspelt(view: View) -> Iterator[Finding]:
     """Report an invalid `read.only` value, and properties without effect that no other rule reports."""
     if (value := view.get("read.only")).lower() not in ("", "true", "false"):
-        cause = f"read.only={value} is neither true nor false; Connect's validation does not report this"
-        yield mistake("misspelt_value", W, cause, "set read.only=false")
+        cause = f"read.only={value} is neither true nor false"
+        explanation = ("Connect's validation does not report this",)
+        yield mistake("misspelt_value", W, cause, "set read.only=false", explanation=explanation)
 
     for ignored in ignored_properties.find(view):
         if ignored.why in _IGNORED:
@@ -453,14 +472,15 @@ def _all_tables(view: View) -> Iterator[Finding]:
         and not view.is_for_outbox
     ):
         cause = (
-            "with the default publication.autocreate.mode=all_tables, Debezium creates a publication "
-            "FOR ALL TABLES: UPDATE and DELETE fail on every table without a key, including future tables"
+            "with the default publication.autocreate.mode=all_tables, Debezium creates a publication FOR ALL "
+            "TABLES"
         )
+        reason = "UPDATE and DELETE fail on every table without a key, including future tables"
         remedy = (
             "give every table a primary key. To avoid this risk, create a publication for only the "
             "connector's tables before its first start, and set the mode to disabled"
         )
-        yield mistake("all_tables", W, cause, remedy, any_format=True)
+        yield mistake("all_tables", W, cause, remedy, any_format=True, reason=reason)
 
 
 RULES: Final = (

@@ -348,15 +348,22 @@ def protected_overrides(
             continue
 
         if prop.set_by:
-            cause = f"connect.config sets {prop.key}, which is derived from {prop.set_by}"
+            cause, why = f"connect.config sets {prop.key}, which is derived from {prop.set_by}", ""
             remedy = f"set {prop.set_by} instead: other settings are derived from it too"
         elif prop.protects:
-            cause = f"connect.config sets {prop.key}={shown(prop.key, overrides[prop.key])}. {prop.why}"
+            cause, why = f"connect.config sets {prop.key}={shown(prop.key, overrides[prop.key])}", prop.why
             remedy = f"remove it: outboxctl then sets {value}"
         else:
             continue
         warnings.append(
-            Finding("protected_override", Severity.WARNING, cause, NextStep(remedy), "event_router.yaml")
+            Finding(
+                cause,
+                NextStep(remedy),
+                explanation=(why,),
+                code="protected_override",
+                severity=Severity.WARNING,
+                source="event_router.yaml",
+            )
         )
     return tuple(warnings)
 
@@ -375,14 +382,24 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
         f"set watch.heartbeat_interval (10s) and run `{outboxctl('watch')}`: that setup is not known to lose "
         "events"
     )
+    cause = f"Debezium {debezium} sends its own heartbeat"
     if debezium < FIXES_COMMIT_OFFSETS:
-        cause = (
-            f"Debezium {debezium} sends its own heartbeat: a restart can lose rows of a transaction "
-            "that was open during the last commit that the connector stored"
+        effect = (
+            "a restart can lose rows of a transaction that was open during the last commit that the "
+            "connector stored"
         )
     else:
-        cause = (
-            f"Debezium {debezium} sends its own heartbeat: if a heartbeat falls between a transaction's BEGIN"
-            " and its first row, a crash right afterwards can lose rows of another transaction"
+        effect = (
+            "if a heartbeat falls between a transaction's BEGIN and its first row, a crash right afterwards "
+            "can lose rows of another transaction"
         )
-    return (Finding("heartbeat_loss", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76"),)
+    return (
+        Finding(
+            cause,
+            NextStep(remedy),
+            reason=effect,
+            code="heartbeat_loss",
+            severity=Severity.WARNING,
+            source="Debezium dbz#76",
+        ),
+    )

@@ -237,8 +237,8 @@ class GroupProgress:
         self._counters.expired += end - first
         log.error(
             "Kafka has deleted offsets %d to %d of %s/%d, so the owed events of %s among them are lost. If "
-f"the outbox still has these events, publish them again with {outboxctl('replay')}",
-            first, end - 1, *partition, _describe_types(lost),
+            "the outbox still has these events, publish them again with %s",
+            first, end - 1, *partition, _describe_types(lost), outboxctl("replay"),
         )  # fmt: skip
 
     # -- Reading

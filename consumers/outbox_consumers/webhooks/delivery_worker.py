@@ -339,8 +339,8 @@ def _log_failure(attempt: DeliveryAttempt) -> None:
 def _log_state(health: EndpointHealth) -> None:
     name = health.name
     log.error(
-        f"endpoint %s is %s and gets no requests until you run {outboxctl('webhooks resume')} %s",
+        "endpoint %s is %s and gets no requests until you run %s",
         name,
         health.state,
-        name,
+        outboxctl("webhooks resume {}", name),
     )

@@ -94,8 +94,10 @@ class Repairs:
             if entries.reason in (StateReason.DEAD_LETTER, StateReason.PARKED):
                 age = duration(entries.oldest_seconds)
                 cause = f"consumer {entries.consumer} has {count(entries.events, 'unprocessed event')}"
-                cause += f". The oldest has been waiting for {age}"
-                yield _finding(entries.reason, cause, self._retry(entries.reason, [entries.consumer]))
+                step = self._retry(entries.reason, [entries.consumer])
+                yield _finding(entries.reason, cause, step).explained(
+                    f"The oldest has been waiting for {age}"
+                )
 
         for group in self.groups:
             if group.unknown_types:
@@ -113,10 +115,17 @@ class Repairs:
         for consumer, events in sorted(counts.items()):
             cause = (
                 f"consumer {consumer} cannot read {count(events, 'event')}, because of a version or a "
-                "payload that its handler does not take. Further events with the same keys wait behind them"
+                "payload that its handler does not take"
             )
+            explanation = ("Further events with the same keys wait behind them",)
             advice = "deploy a release that can read them. The consumer's log shows why each event waits"
-            yield Finding("incompatible_events", Severity.WARNING, cause, NextStep(advice))
+            yield Finding(
+                cause,
+                NextStep(advice),
+                explanation=explanation,
+                code="incompatible_events",
+                severity=Severity.WARNING,
+            )
 
     def _owed(self, group: StoredGroup) -> Iterator[Finding]:
         """Yield a finding about owed events without a handler. A running consumer handles the others."""
@@ -245,7 +254,7 @@ def _finding(reason: StateReason, cause: str, step: NextStep) -> Finding:
     severity = Severity.CRITICAL if is_lost else Severity.WARNING
     if reason.detail:
         cause += f" ({reason.detail})"
-    return Finding(reason.state, severity, cause, step, evidence={"reason": reason})
+    return Finding(cause, step, code=reason.state, severity=severity, evidence={"reason": reason})
 
 
 def _type_counts(counts: Mapping[bytes | None, int]) -> str:

@@ -132,7 +132,7 @@ def recover_(
     if result.new_fault:
         cause = f"delivery stopped again during the recovery: {result.new_fault}"
         again = CommandTarget.of(pipeline.definition).address(NextStep("run the recovery again", (RECOVER,)))
-        faults.append(Finding("new_fault", Severity.CRITICAL, cause, again))
+        faults.append(Finding(cause, again, code="new_fault", severity=Severity.CRITICAL))
     lines += finding_lines(faults)
     findings = [*result.report.findings, *faults]
     return CommandResult(result.document(), lines, result.report.outcome, findings=findings)

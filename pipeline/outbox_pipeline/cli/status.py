@@ -202,7 +202,7 @@ def _assess_slots(
 
     ours = [invocation.slot] if invocation.slot else []
     documents: list[dict[str, Any]] = []
-    lines = [*finding_lines(worst.verdict.finding), *layout.remark_lines(worst.verdict, output.width())]
+    lines = [*finding_lines(worst.verdict), *layout.remark_lines(worst.verdict, output.width())]
     for assessment in assessments:
         facts = assessment.facts
         if facts.postgres is not None:
@@ -221,7 +221,7 @@ def _steps(assessments: list[Assessment]) -> Lines:
     """
     pipelines_by_lines: dict[tuple[str, ...], list[str]] = {}
     for assessment in assessments:
-        finding = assessment.verdict.finding
+        finding = assessment.verdict
         if finding.is_precaution:  # common to many pipelines, so its details would hide real problems
             finding = replace(finding, details=())
         if finding.severity is not Severity.OK:
@@ -268,7 +268,7 @@ def _lines(assessment: Assessment, evidence: bool) -> Lines:
 
 
 def _verdict_lines(verdict: Verdict) -> Lines:
-    finding = verdict.finding
+    finding = verdict
     if verdict.present_state is not None:
         yield from finding_lines(replace(verdict.present_state, details=(), next_step=NextStep()))
         details = tuple(detail for detail in finding.details if detail.label != RIGHT_NOW)
@@ -313,7 +313,7 @@ def _nagios(assessment: Assessment) -> CommandResult:
         f"'{name}'={value:.0f}{tail}" for name, value, tail in numbers if value is not None
     )
 
-    cause = verdict.finding.one_line.replace("|", "/")  # for Nagios, a bar begins the performance data
+    cause = verdict.one_line.replace("|", "/")  # for Nagios, a bar begins the performance data
     line = f"OUTBOX {word} - {verdict.key}: {cause}" + (f" | {performance}" if performance else "")
     return CommandResult(None, [line], code)
 

@@ -16,7 +16,7 @@ import psycopg
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused
-from outbox_connectors.findings import Severity
+from outbox_connectors.findings import NextStep, Problem, Severity
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
@@ -87,13 +87,13 @@ def send_and_wait(
 
     if definition.connect.has_api:
         path = read_path(conn, definition, diverged, topic_exists=bool(followed))
-        problem, remedy = explain_failure(path, definition, sent.position)
+        problem = explain_failure(path, definition, sent.position)
     else:
-        problem, remedy = _external_failure(catalog.read_slot(conn, definition.postgres.slot), definition)
+        problem = _external_failure(catalog.read_slot(conn, definition.postgres.slot), definition)
     raise Failed(
-        f"no canary arrived in {topic} within {timeout_seconds:g} s: {problem}",
+        f"no canary arrived in {topic} within {timeout_seconds:g} s: {problem.cause}",
         where=f"pipeline {definition.pipeline}",
-        remedy=remedy,
+        remedy=str(problem.next_step),
     )
 
 
@@ -123,7 +123,7 @@ def _refuse_harmful(conn: Connection, definition: Definition, diverged: Collecti
         seen = read_path(conn, definition, diverged, topic_exists=True)
         broken = _slot_failure(seen, definition) or _connector_failure(seen, definition.connect.connector)
         if broken is not None:
-            raise Failed(f"no canary was sent: {broken[0]}", where=where, remedy=broken[1])
+            raise Failed(f"no canary was sent: {broken.cause}", where=where, remedy=str(broken.next_step))
     remedy = f"see {outboxctl('plan')}: a canary could block a connector that differs from the definition"
     raise Refused(f"no canary was sent: {reason}", where=where, remedy=remedy)
 
@@ -167,86 +167,91 @@ def read_path(
     )
 
 
-def explain_failure(seen: PathState, definition: Definition, position: int) -> tuple[str, str]:
-    """Explain why a canary did not reach Kafka, as a (problem, remedy) pair."""
+def explain_failure(seen: PathState, definition: Definition, position: int) -> Problem:
+    """Explain why a canary did not reach Kafka."""
     slot_failure = _slot_failure(seen, definition)
     if slot_failure is not None or seen.slot is None:
-        return slot_failure or ("", "")
+        return slot_failure or Problem("")
     return _connector_failure(seen, definition.connect.connector) or _delivery_failure(
         seen.slot, seen.topic_exists, definition, position
     )
 
 
-def _external_failure(slot: Slot | None, definition: Definition) -> tuple[str, str]:
+def _external_failure(slot: Slot | None, definition: Definition) -> Problem:
     """Return the slot's state and a remedy, for a canary that an external connector has not delivered."""
     name = definition.postgres.slot
     if slot is None or slot.lost:
-        return f"slot {name} is missing or lost", f"run {outboxctl('recover')}"
+        return Problem(f"slot {name} is missing or lost", NextStep(f"run {outboxctl('recover')}"))
     if not slot.active:
-        return f"no process reads slot {name}", "see the connector's log, in the service that runs it"
-    return (
+        return Problem(
+            f"no process reads slot {name}", NextStep("see the connector's log, in the service that runs it")
+        )
+    return Problem(
         f"slot {name} is being read",
-        f"check that the connector is configured as {outboxctl('render')} shows, and read its log. If "
-        f"PostgreSQL was restored or failed over, stop the connector and run {outboxctl('recover')}",
+        NextStep(
+            f"check that the connector is configured as {outboxctl('render')} shows, and read its log. If "
+            f"PostgreSQL was restored or failed over, stop the connector and run {outboxctl('recover')}"
+        ),
     )
 
 
-def _slot_failure(seen: PathState, definition: Definition) -> tuple[str, str] | None:
-    """Return (problem, remedy) if the connector cannot safely start from its slot and offset, or None."""
+def _slot_failure(seen: PathState, definition: Definition) -> Problem | None:
+    """Return the problem if the connector cannot safely start from its slot and offset, or None."""
     config = seen.config or offsets.config_of(definition)
     positions = Positions(
         definition.postgres.slot, config, seen.offset, seen.slot, seen.log_end, seen.diverged
     )
     worst = offsets.verdicts(positions)[0]
-    return (worst.cause, str(worst.next_step)) if worst.severity is Severity.CRITICAL else None
+    return worst if worst.severity is Severity.CRITICAL else None
 
 
-def _connector_failure(seen: PathState, name: str) -> tuple[str, str] | None:
-    """Return (problem, remedy) if Connect is unreachable or the connector is not running, or else None."""
+def _connector_failure(seen: PathState, name: str) -> Problem | None:
+    """Return the problem if Connect is unreachable or the connector is not running, or else None."""
     if seen.connect_problem:
-        return f"Kafka Connect does not answer: {seen.connect_problem}", "check connect.url and the worker"
+        return Problem(
+            f"Kafka Connect does not answer: {seen.connect_problem}",
+            NextStep("check connect.url and the worker"),
+        )
     if seen.connector is None:
-        return f"connector {name} does not exist", f"run {outboxctl('apply')}"
+        return Problem(f"connector {name} does not exist", NextStep(f"run {outboxctl('apply')}"))
 
     failed = next((task for task in seen.connector.tasks if task.state == "FAILED"), None)
     if failed is not None:
-        return (
+        return Problem(
             f"task {failed.id} of connector {name} has FAILED: {failed.trace_line}",
-            f"fix the cause, then run {outboxctl('connectors restart --failed')}",
+            NextStep(f"fix the cause, then run {outboxctl('connectors restart --failed')}"),
         )
 
     if seen.connector.state != "RUNNING":
         status = outboxctl("connectors status {}", name)
-        return f"connector {name} is {seen.connector.state}", f"see {status}"
+        return Problem(f"connector {name} is {seen.connector.state}", NextStep(f"see {status}"))
     return None
 
 
-def _delivery_failure(
-    slot: Slot, topic_exists: bool, definition: Definition, position: int
-) -> tuple[str, str]:
-    """Return (problem, remedy) for a RUNNING connector that has not delivered the canary at `position`."""
+def _delivery_failure(slot: Slot, topic_exists: bool, definition: Definition, position: int) -> Problem:
+    """Return the problem of a RUNNING connector that has not delivered the canary at `position`."""
     name, topic = definition.postgres.slot, definition.heartbeat_topic
     if not slot.active:
-        return (
+        return Problem(
             f"connector {definition.connect.connector} is RUNNING, but no process reads slot {name}",
-            "see the worker's log: the connector keeps retrying a failing connection",
+            NextStep("see the worker's log: the connector keeps retrying a failing connection"),
         )
 
     confirmed = slot.confirmed_lsn or 0
     if confirmed > position:
-        return (
+        return Problem(
             f"Debezium has read past the canary at {lsn.text(position)} without delivering it",
-            f"check the publication, table.include.list and topic.prefix with {outboxctl('plan')}",
+            NextStep(f"check the publication, table.include.list and topic.prefix with {outboxctl('plan')}"),
         )
 
     if not topic_exists:
-        return (
+        return Problem(
             f"slot {name} is being read, but topic {topic} does not exist",
-            "create the topic: the producer waits for it without an error",
+            NextStep("create the topic: the producer waits for it without an error"),
         )
 
-    return (
+    return Problem(
         f"slot {name} is being read, but is confirmed only up to {lsn.text(confirmed)}; "
         f"the canary is at {lsn.text(position)}",
-        "wait until the backlog is delivered, or check the worker's log for a blocked producer",
+        NextStep("wait until the backlog is delivered, or check the worker's log for a blocked producer"),
     )

@@ -1,4 +1,4 @@
-"""Describe the tables that a connector captures, and detect problems with ordinary (non-outbox) tables.
+"""Detect problems with the ordinary (non-outbox) tables that a connector captures.
 
 Each remedy is tested in tests/integration/adopt/test_table_connectors.py.
 """
@@ -8,27 +8,20 @@ from __future__ import annotations
 import difflib
 from collections.abc import Collection, Iterator, Mapping, Sequence, Sized
 from dataclasses import replace
-from itertools import islice
 from typing import Final
 
 from psycopg import sql
 
-from outbox_connectors.checks.table_rules import router_columns
 from outbox_connectors.connector.config_view import (
-    CapturedTable,
-    TableColumn,
     View,
     is_plain_name,
     passes_filters,
     understands_filters,
 )
-from outbox_connectors.connector.table_topics import router_of
-from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import Command
-from outbox_pipeline import sql as statements
 from outbox_pipeline.database_checks import replica_identities
 from outbox_pipeline.database_checks.autocreate import with_descendants
 from outbox_pipeline.database_checks.replica_identities import (
@@ -39,8 +32,7 @@ from outbox_pipeline.database_checks.replica_identities import (
     is_accepted,
     with_identity,
 )
-from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import captured_tables, catalog, live_table, outbox_shape, step_sql
+from outbox_pipeline.servers.postgres import catalog, step_sql
 from outbox_pipeline.servers.postgres.captured_tables import (
     OF_POSTGIS,
     CapturedTables,
@@ -49,7 +41,6 @@ from outbox_pipeline.servers.postgres.captured_tables import (
 )
 from outbox_pipeline.servers.postgres.shell_commands import psql
 
-_MOST_TABLES: Final = 20  # the most tables to compare with an Event Router
 _MOST_LISTED: Final = 50
 _MOST_CHANGED: Final = 10  # tables per command, which has to lock them all at once
 _SOURCE: Final = "measured on Debezium 3.7.1.Final"
@@ -80,8 +71,8 @@ _USABLE_IDENTITY: Final = (
     "list, or with a generated column that is not published (see publish_generated_columns)"
 )
 _MAY_BE_HARMLESS: Final = (
-    "Either the application only inserts rows there, which is harmless, or these statements are failing. "
-    "Rejected statements appear in the PostgreSQL log, but not in the statistics"
+    "Either the application only inserts rows there, which is harmless, or these statements are failing",
+    "Rejected statements appear in the PostgreSQL log, but not in the statistics",
 )
 _THEN_SNAPSHOT: Final = (
     "Then take a snapshot of their existing rows. Before the snapshot, make sure that the connector's role "
@@ -89,87 +80,6 @@ _THEN_SNAPSHOT: Final = (
 )
 _IF_HARMLESS: Final = "It is also safe for insert-only tables, and clears this warning"
 _ABOUT_CHECKS: Final = ". The command changes nothing if it would break writes, or if it times out on a lock"
-
-
-def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
-    """Describe the connector's outbox table.
-
-    The outbox is the only captured table, or else a table that the connector's Event Router applies to.
-
-    Returns None if there is no such table, or if only the worker can identify it. Reads only the catalogs.
-    """
-    if not understands_filters(config):
-        return None
-
-    view = View(config)
-    is_listed = bool(view.names("table.include.list"))
-    names = _list_passing_filters(conn, config) if is_listed else list_captured_by(conn, config)
-    if len(names) == 1:
-        return describe(conn, names[0], config)
-
-    names.sort(key=lambda name: "outbox" not in name.name.lower())
-    routed = islice((name for name in names if router_of(view, str(name))), _MOST_TABLES)
-    mistakes = {}
-    for name in routed:
-        table = CapturedTable(tuple(outbox_shape.read_columns(conn, name).values()), name=str(name))
-        mistakes[name] = len(list(router_columns(view, table)))
-    if not mistakes:
-        return None
-
-    # The best match is the outbox. Other tables that reach the router are reported separately.
-    return describe(conn, min(mistakes, key=mistakes.__getitem__), config)
-
-
-def describe(conn: Connection, table: TableName, config: Mapping[str, str]) -> CapturedTable | None:
-    """Return a table's columns, trigger and partitioning details, or None if the table does not exist."""
-    live = live_table.read(conn, table)
-    if live is None:
-        return None
-    publication = catalog.read_publication(conn, config.get("publication.name") or "dbz_publication")
-    return CapturedTable(
-        columns=tuple(
-            TableColumn(column["name"], column["type"], not column["not_null"], column["default"] or "")
-            for column in live.columns
-        ),
-        has_row_trigger=any(live.row_triggers.values()),
-        partitioned=live.kind == "p",
-        publishes_via_root=publication is None or publication.via_root,
-        partitions=tuple(
-            str(name) for name, root, holds_rows in _list_tables(conn) if holds_rows and name != root == table
-        ),
-        name=str(table),
-    )
-
-
-def list_captured_by(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
-    """List the tables that match a connector's filters and belong to its publication.
-
-    A partitioned table is listed instead of its partitions. If the publication does not exist, or the plug-in
-    does not use publications, only the filters apply.
-    """
-    wanted = _list_passing_filters(conn, config)
-    live = captured_tables.read(conn, config)
-    if not live.publication_exists:
-        return wanted
-
-    roots = {table.root for table in (*live.tables, *live.unlogged) if table.published}
-    return [table for table in wanted if str(table) in roots]
-
-
-def _list_passing_filters(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
-    """List the tables whose name, or the name of a published partition, matches the connector's filters."""
-    publication = catalog.read_publication(conn, config.get("publication.name") or "dbz_publication")
-    via_root = publication is not None and publication.via_root
-    published = [(name, root) for name, root, _ in _list_tables(conn) if name == root or not via_root]
-    heartbeats = {TableName(name.schema, name.name + HEARTBEAT_SUFFIX) for name, _ in published}
-    roots = (root for name, root in published if name not in heartbeats and passes_filters(config, str(name)))
-    return list(dict.fromkeys(roots))
-
-
-def _list_tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
-    """Return (table, partition root, holds_rows) tuples. An ordinary table is its own root."""
-    rows = conn.execute(statements.get("list_tables"))
-    return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in rows]
 
 
 def findings(live: CapturedTables, broken_by_task: Collection[str] = ()) -> Iterator[Finding]:
@@ -215,7 +125,14 @@ def _of_filters(live: CapturedTables, view: View) -> list[Finding | SkippedTable
             if entry.lower() not in map(str.lower, schemas):
                 advice = f"correct the entry {entry} in schema.include.list: {nearest(entry, schemas)}"
         step = NextStep(advice)
-        finding = Finding("nothing_captured", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.STOPS)
+        finding = Finding(
+            cause,
+            step,
+            code="nothing_captured",
+            severity=Severity.WARNING,
+            source=_SOURCE,
+            kind=FindingKind.STOPS,
+        )
         results.append(SkippedTables(finding, ()))
 
     return [*results, *_signal_table(live, view)]
@@ -233,16 +150,29 @@ def _signal_table(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
         "incremental snapshot never finishes"
     )
     step = _publishing(live, [table], "add the table to the publication, then send the signal again")
-    yield SkippedTables(Finding("not_published", Severity.WARNING, cause, step, kind=FindingKind.STOPS), ())
+    yield SkippedTables(
+        Finding(cause, step, code="not_published", severity=Severity.WARNING, kind=FindingKind.STOPS), ()
+    )
 
 
-def _losing(code: str, cause: str, step: NextStep, tables: Sequence[SourceTable]) -> SkippedTables:
+def _losing(
+    code: str, cause: str, step: NextStep, tables: Sequence[SourceTable], explanation: tuple[str, ...] = ()
+) -> SkippedTables:
     """Return a critical finding about `tables`, and the names of the tables that may contain rows.
 
     The watch reports only a warning if all skipped tables, in this and any other result, appear to be empty.
     """
     evidence = {"tables": [table.name for table in tables]}
-    finding = Finding(code, Severity.CRITICAL, cause, step, _SOURCE, evidence, FindingKind.LOSES_EVENTS)
+    finding = Finding(
+        cause,
+        step,
+        explanation=explanation,
+        code=code,
+        severity=Severity.CRITICAL,
+        source=_SOURCE,
+        evidence=evidence,
+        kind=FindingKind.LOSES_EVENTS,
+    )
     return SkippedTables(finding, tuple(table.name for table in tables if table.may_have_rows))
 
 
@@ -276,32 +206,34 @@ def replica_identity(live: CapturedTables, broken_by_task: Collection[str] = ())
 
     # A cause lists only the first few tables, and a new one is the most likely to be failing.
     lacking.sort(key=lambda table: (table.root != table.name, -table.oid))
-    by_cause: dict[tuple[IdentityProblem, str, Severity], list[SourceTable]] = {}
+    by_cause: dict[tuple[IdentityProblem, str, tuple[str, ...], Severity], list[SourceTable]] = {}
     for table in lacking:
         rejecting = [demand for demand in demands[table.oid] if demand.problem(table)]
         problem = rejecting[0].problem(table) if rejecting else None
         operations = {operation for demand in rejecting for operation in demand.operations}
 
         effect, severity = _effect(rejecting), Severity.CRITICAL
+        signs: tuple[str, ...] = ()
         if table.name in broken_by_task:
             effect += " once the task has started"
         elif any(table.root in changed_roots[operation] for operation in operations or changed_roots):
-            effect += ". PostgreSQL's statistics show that these tables have had updates or deletes"
+            signs = ("PostgreSQL's statistics show that these tables have had updates or deletes",)
         else:
-            effect, severity = f"{effect}. {_MAY_BE_HARMLESS}", Severity.WARNING
-        by_cause.setdefault((problem or IdentityProblem.MISSING, effect, severity), []).append(table)
+            signs, severity = _MAY_BE_HARMLESS, Severity.WARNING
+        by_cause.setdefault((problem or IdentityProblem.MISSING, effect, signs, severity), []).append(table)
 
-    for (problem, effect, severity), tables in by_cause.items():
+    for (problem, effect, signs, severity), tables in by_cause.items():
         step = _repair_identities(live, problem, tables, demands)
         if severity is Severity.WARNING and step.commands:
             step = replace(step, advice=f"{step.advice}. {_IF_HARMLESS}")
         yield Finding(
-            "no_replica_identity",
-            severity,
-            _IDENTITY_PROBLEMS[problem][0].format(tables=_names(tables), effect=effect) + _all_of(tables),
+            _IDENTITY_PROBLEMS[problem][0].format(tables=_names(tables), effect=effect),
             step,
-            "PostgreSQL docs, Publication",
-            {"tables": [table.name for table in tables]},
+            explanation=(*signs, _all_of(tables)),
+            code="no_replica_identity",
+            severity=severity,
+            source="PostgreSQL docs, Publication",
+            evidence={"tables": [table.name for table in tables]},
             kind=FindingKind.STOPS if live.publication else FindingKind.LOSES_EVENTS,
             is_precaution=severity is Severity.WARNING,
         )
@@ -312,7 +244,7 @@ def _all_of(tables: Sequence[SourceTable]) -> str:
     if len(tables) <= 3:
         return ""
     entries = (table.name if table.name == table.root else f"partitions of {table.root}" for table in tables)
-    return f". This applies to {some_of(list(dict.fromkeys(entries)), _MOST_LISTED)}"
+    return f"This applies to {some_of(list(dict.fromkeys(entries)), _MOST_LISTED)}"
 
 
 def _repair_identities(
@@ -412,12 +344,15 @@ def _toast(live: CapturedTables) -> Iterator[Finding]:
         step = _identity_step(advice, [(table, FULL) for table in large])
 
     yield Finding(
-        "toast_placeholders",
-        Severity.WARNING,
-        f"large values are stored out of line in {_names(large)}. If an UPDATE does not change such a "
-        "value, consumers receive __debezium_unavailable_value instead of the value",
+        f"large values are stored out of line in {_names(large)}",
         step,
-        _SOURCE,
+        explanation=(
+            "If an UPDATE does not change such a value, consumers receive __debezium_unavailable_value "
+            "instead of the value",
+        ),
+        code="toast_placeholders",
+        severity=Severity.WARNING,
+        source=_SOURCE,
         kind=FindingKind.LOSES_EVENTS,
     )
 
@@ -444,14 +379,21 @@ def _include_list(live: CapturedTables, view: View) -> Iterator[Finding | Skippe
             yield _losing("no_such_table", cause, step, meant)
         else:
             cause = f"table.include.list entry {entry} matches no table"
-            finding = Finding("no_such_table", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.STOPS)
+            finding = Finding(
+                cause,
+                step,
+                code="no_such_table",
+                severity=Severity.WARNING,
+                source=_SOURCE,
+                kind=FindingKind.STOPS,
+            )
             # A pattern may be meant for future tables, and a connector of messages may match none on purpose.
             if "*" in entry or "+" in entry or (view.is_for_messages and not live.captured):
                 yield replace(finding, is_precaution=True)
             else:
-                cause += ". If the table was renamed or moved, its changes are skipped"
+                finding = finding.explained("If the table was renamed or moved, its changes are skipped")
                 step = NextStep(_suggestion(entry, live.tables) + _CORRECT_THE_NAME)
-                yield SkippedTables(replace(finding, cause=cause, next_step=step), ())
+                yield SkippedTables(replace(finding, next_step=step), ())
 
 
 def _suggestion(entry: str, tables: Sequence[SourceTable]) -> str:
@@ -516,7 +458,9 @@ def _publication(live: CapturedTables, view: View) -> Iterator[Finding | Skipped
             "add the table to table.include.list. Alternatively, drop the table from the publication if no "
             "other subscriber needs it and no heartbeat writes to it"
         )
-        yield Finding("not_included", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.SLOW)
+        yield Finding(
+            cause, step, code="not_included", severity=Severity.WARNING, source=_SOURCE, kind=FindingKind.SLOW
+        )
 
 
 def _left_out(live: CapturedTables, view: View) -> Iterator[Finding | SkippedTables]:
@@ -529,18 +473,35 @@ def _left_out(live: CapturedTables, view: View) -> Iterator[Finding | SkippedTab
 
     cause = f"{key} matches {_names(tables)}, which publication {live.publication} does not include"
     if not overlooked:
-        yield Finding("left_out", Severity.OK, cause, NextStep("publish any table that consumers need"))
+        yield Finding(
+            cause, NextStep("publish any table that consumers need"), code="left_out", severity=Severity.OK
+        )
         return
 
     known = "A standby does not count" if live.on_standby else "PostgreSQL's statistics show"
-    cause += f". {known} changes to these tables. Either they were overlooked, or the list matches too much"
+    explanation = (
+        f"{known} changes to these tables",
+        "Either they were overlooked, or the list matches too much",
+    )
     advice = (
         f"if consumers do not need the changes, narrow {key} so that it no longer matches these tables. "
         f"Otherwise, add the tables to the publication. {_THEN_SNAPSHOT}"
     )
     step = _publishing(live, _to_publish(live, tables), advice)
     evidence, kind = {"tables": [table.name for table in tables]}, FindingKind.LOSES_EVENTS
-    yield SkippedTables(Finding("not_published", Severity.WARNING, cause, step, _SOURCE, evidence, kind), ())
+    yield SkippedTables(
+        Finding(
+            cause,
+            step,
+            explanation=explanation,
+            code="not_published",
+            severity=Severity.WARNING,
+            source=_SOURCE,
+            evidence=evidence,
+            kind=kind,
+        ),
+        (),
+    )
 
 
 def _omitted_operations(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
@@ -561,7 +522,9 @@ def _omitted_operations(live: CapturedTables, view: View) -> Iterator[SkippedTab
         f'skipped.operations="{",".join((*(word[0] for word in omitted), *skipped))}"'
     )
     kind = FindingKind.LOSES_EVENTS
-    yield SkippedTables(Finding("not_published", Severity.WARNING, cause, step, _SOURCE, kind=kind), ())
+    yield SkippedTables(
+        Finding(cause, step, code="not_published", severity=Severity.WARNING, source=_SOURCE, kind=kind), ()
+    )
 
 
 def _publishing(live: CapturedTables, absent: Sequence[SourceTable], advice: str) -> NextStep:
@@ -638,17 +601,28 @@ def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
         return
 
     cause = f"the connector includes {_names(wanted)}, but changes to unlogged tables are not replicated"
-    if is_filtered:
-        cause += ". With publication.autocreate.mode=filtered, the task will also fail when it next starts"
+    also = "With publication.autocreate.mode=filtered, the task will also fail when it next starts"
+    explanation = (also,) if is_filtered else ()
     step = NextStep(
         "make sure that the table has a primary key, run ALTER TABLE ... SET LOGGED (which rewrites the "
         "table), and take a snapshot. Alternatively, exclude the table from the connector"
     )
     if named := [table for table in wanted if live.is_named(table)]:
-        yield _losing("unlogged_table", cause, step, named)
+        yield _losing("unlogged_table", cause, step, named, explanation)
     else:
         kind = FindingKind.LOSES_EVENTS
-        yield SkippedTables(Finding("unlogged_table", Severity.WARNING, cause, step, _SOURCE, kind=kind), ())
+        yield SkippedTables(
+            Finding(
+                cause,
+                step,
+                explanation=explanation,
+                code="unlogged_table",
+                severity=Severity.WARNING,
+                source=_SOURCE,
+                kind=kind,
+            ),
+            (),
+        )
 
 
 def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
@@ -687,19 +661,19 @@ def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
         if lost:
             yield _losing("partition_root", cause, step, lost)
         else:
-            yield Finding("partition_root", Severity.WARNING, cause, step, _SOURCE)
+            yield Finding(cause, step, code="partition_root", severity=Severity.WARNING, source=_SOURCE)
 
 
 def _excluded_partitions(root: SourceTable, excluded: Sequence[SourceTable]) -> Finding:
-    cause = (
-        f"table.exclude.list matches {_names(excluded)} but not the partitioned table {root.name}. A "
-        "snapshot includes the rows of these partitions, but later changes are not delivered"
-    )
+    cause = f"table.exclude.list matches {_names(excluded)} but not the partitioned table {root.name}"
+    explanation = ("A snapshot includes the rows of these partitions, but later changes are not delivered",)
     step = NextStep(
         f"if the partitions are excluded on purpose, add {root.name} to table.exclude.list too. Otherwise, "
         "change the list so that it does not match the partitions, and take a snapshot"
     )
-    return Finding("partition_root", Severity.WARNING, cause, step, _SOURCE)
+    return Finding(
+        cause, step, explanation=explanation, code="partition_root", severity=Severity.WARNING, source=_SOURCE
+    )
 
 
 def _leaves(live: CapturedTables, *tables: SourceTable) -> list[SourceTable]:

@@ -97,10 +97,7 @@ def _replaced_nulls(columns: Sequence[CapturedColumn], view: View) -> Iterator[F
     if is_overridden and (view.get(key).lower() == value or key in view.references):
         return
 
-    cause = (
-        f"NULL in {some_of(names)} arrives as the column's DEFAULT. If the DEFAULT is a function such as "
-        "now(), NULL arrives as a placeholder such as 0 or 1970-01-01"
-    )
+    cause = f"NULL in {some_of(names)} arrives as the column's DEFAULT"
     advice = f'if consumers need to see NULL, set {key}="{value}"'
     if not converter:
         cause = f"if the worker's converter is JsonConverter, {cause}"
@@ -109,7 +106,9 @@ def _replaced_nulls(columns: Sequence[CapturedColumn], view: View) -> Iterator[F
             ". The option has no effect unless you also copy value.converter and its other options from the "
             "worker's configuration to the connector"
         )
-    yield _note("null_as_default", cause, f"{advice}. {_CHANGES_FORMAT}", names)
+    yield _note("null_as_default", cause, f"{advice}. {_CHANGES_FORMAT}", names).explained(
+        "If the DEFAULT is a function such as now(), NULL arrives as a placeholder such as 0 or 1970-01-01"
+    )
 
 
 def _has_default_in_schema(column: CapturedColumn, view: View) -> bool:
@@ -146,4 +145,11 @@ def _is_known(column: CapturedColumn, view: View) -> bool:
 
 
 def _note(code: str, cause: str, advice: str, columns: list[str]) -> Finding:
-    return Finding(code, Severity.OK, cause, NextStep(advice), _SOURCE, {"columns": columns})
+    return Finding(
+        cause,
+        NextStep(advice),
+        code=code,
+        severity=Severity.OK,
+        source=_SOURCE,
+        evidence={"columns": columns},
+    )

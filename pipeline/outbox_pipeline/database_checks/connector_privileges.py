@@ -51,7 +51,7 @@ def findings(privileges: ConnectorPrivileges, *, streams: bool, takes_snapshot: 
         statement = replace(_ROLE, prefix="ALTER ROLE ", suffix=" REPLICATION")
         step = NextStep(advice, (psql(statement, writes=True),))
         cause = f"role {role} lacks the REPLICATION attribute"
-        yield Finding("no_replication", Severity.CRITICAL, cause, step, kind=FindingKind.STOPS)
+        yield Finding(cause, step, code="no_replication", severity=Severity.CRITICAL, kind=FindingKind.STOPS)
 
     tables = privileges.unreadable_tables
     if takes_snapshot and tables:
@@ -66,10 +66,10 @@ def findings(privileges: ConnectorPrivileges, *, streams: bool, takes_snapshot: 
         if len(tables) > _MOST_TABLES:
             advice += f". The command covers only the first {_MOST_TABLES} tables"
         yield Finding(
-            "unreadable_table",
-            Severity.CRITICAL,
             f"role {role} cannot read {some_of(tables)}, which the snapshot needs",
             NextStep(advice, (command,)),
+            code="unreadable_table",
+            severity=Severity.CRITICAL,
             evidence={"tables": tables},
             kind=FindingKind.STOPS,
         )
@@ -86,15 +86,18 @@ def hidden_rows(privileges: ConnectorPrivileges, live: CapturedTables) -> Iterat
     empty = {table.quoted for table in live.tables if table.holds_rows and not table.may_have_rows}
     hidden = [table for table in restricted if not privileges.row_security[table] and table not in empty]
     tables = hidden or restricted
-    cause = (
-        f"row-level security may hide rows of {some_of(tables)} from role {role}. If it does, the snapshot "
-        "misses these rows without an error. If the role can see every existing row, the snapshot is complete"
+    cause = f"row-level security may hide rows of {some_of(tables)} from role {role}"
+    explanation: tuple[str, ...] = (
+        "If it does, the snapshot misses these rows without an error",
+        "If the role can see every existing row, the snapshot is complete",
     )
     if hidden:
         cause = (
             f"row-level security hides the rows of {some_of(tables)} from role {role}, so the snapshot "
-            "misses them. Either no policy grants the role access, or a policy depends on the "
-            "application's session"
+            "misses them"
+        )
+        explanation = (
+            "Either no policy grants the role access, or a policy depends on the application's session",
         )
 
     advice = (
@@ -110,10 +113,11 @@ def hidden_rows(privileges: ConnectorPrivileges, live: CapturedTables) -> Iterat
             f"{advice}"
         )
     yield Finding(
-        "row_security",
-        Severity.CRITICAL if hidden else Severity.WARNING,
         cause,
         NextStep(advice, (psql(replace(_ROLE, prefix="ALTER ROLE ", suffix=" BYPASSRLS"), writes=True),)),
+        explanation=explanation,
+        code="row_security",
+        severity=Severity.CRITICAL if hidden else Severity.WARNING,
         evidence={"tables": tables},
         kind=FindingKind.LOSES_EVENTS,
     )
@@ -147,11 +151,14 @@ def snapshot_timeouts(privileges: ConnectorPrivileges, below_seconds: float) -> 
         f"configuration, so review it first. {_consent(role)}"
     )
     return Finding(
-        "snapshot_timeout",
-        Severity.WARNING,
-        f"role {role} has {values}. If a time-out interrupts the snapshot, the snapshot starts again from "
-        "the first row and may never finish",
+        f"role {role} has {values}",
         NextStep(advice, (psql(*changes, writes=True, stop_on_error=True),)),
+        explanation=(
+            "If a time-out interrupts the snapshot, the snapshot starts again from the first row and may "
+            "never finish",
+        ),
+        code="snapshot_timeout",
+        severity=Severity.WARNING,
         evidence={"timeouts": short},
         kind=FindingKind.STOPS,
         is_precaution=True,
@@ -166,14 +173,20 @@ def unusable_features(privileges: ConnectorPrivileges, view: View) -> Iterator[F
         missing = [entry.write for entry in writes if not entry.access and entry.write.table not in created]
         if missing:
             name = ".".join(filter(None, (missing[0].schema, missing[0].table)))
-            cause = f"{feature} needs table {name}, which does not exist. As a result, "
-            cause += _WITHOUT_HEARTBEAT_TABLE if feature == HEARTBEAT_QUERY else effect
+            cause = f"{feature} needs table {name}, which does not exist"
+            result = _WITHOUT_HEARTBEAT_TABLE if feature == HEARTBEAT_QUERY else effect
             step = NextStep(
                 f"create the table and add it to the publication, or correct its name in {feature}"
             )
             evidence = {"property": feature}
             yield Finding(
-                "no_such_table", Severity.WARNING, cause, step, evidence=evidence, kind=FindingKind.STOPS
+                cause,
+                step,
+                explanation=(f"As a result, {result}",),
+                code="no_such_table",
+                severity=Severity.WARNING,
+                evidence=evidence,
+                kind=FindingKind.STOPS,
             )
 
         lacking = [grant for entry in writes for grant in _lacking_grants(entry)]
@@ -187,11 +200,11 @@ def unusable_features(privileges: ConnectorPrivileges, view: View) -> Iterator[F
                 f"{_consent(privileges.role)}"
             )
             yield Finding(
-                "missing_privilege",
-                Severity.WARNING,
-                f"role {privileges.role} lacks {some_of(lacking)}, which {feature} needs. As a result, "
-                f"{effect}",
+                f"role {privileges.role} lacks {some_of(lacking)}, which {feature} needs",
                 NextStep(advice, (psql(*grants, writes=True, stop_on_error=True),)),
+                explanation=(f"As a result, {effect}",),
+                code="missing_privilege",
+                severity=Severity.WARNING,
                 evidence={"property": feature},
                 kind=FindingKind.STOPS,
             )

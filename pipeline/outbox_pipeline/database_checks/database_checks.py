@@ -27,6 +27,7 @@ from outbox_pipeline.database_checks import (
     column_notes,
     connector_privileges,
     record_keys,
+    routed_table,
     server,
     wide_publication,
 )
@@ -118,7 +119,7 @@ def read(
         tables,
         captured_tables.read_privileges(conn, view, snapshot_tables(tables)),
         captured_tables.read_publishing_rights(conn, role, tables.publication),
-        captured_table.read(conn, config) if view.routers else None,
+        routed_table.read(conn, config) if view.routers else None,
         columns=column_notes.read(conn, tables) if with_columns else (),
     )
     if not (decode and view.streams and _has_known_publication(database)):
@@ -169,10 +170,11 @@ def _late_publication(database: SourceDatabase, slot: Slot, step: NextStep) -> F
     if is_proven:
         cause = f"{publication} did not exist when some changes in slot {slot.name} were made"
     return Finding(
-        LATE_PUBLICATION,
-        Severity.CRITICAL if is_proven else Severity.WARNING,
-        f"{cause}. {effect}",
+        cause,
         step,
+        explanation=(effect,),
+        code=LATE_PUBLICATION,
+        severity=Severity.CRITICAL if is_proven else Severity.WARNING,
         kind=FindingKind.LOSES_EVENTS if skips else FindingKind.STOPS,
     )
 
@@ -226,9 +228,8 @@ def _server(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
         new_slots=int(is_slot_known and database.slot is None),
         new_senders=int(is_slot_known),
     ):
-        yield _stopping(
-            server.WRONG_SETTING, f"the task cannot start because {wrong.problem}", wrong.next_step
-        )
+        problem = wrong.problem.introduced("the task cannot start because ")
+        yield _stopping(server.WRONG_SETTING, problem.summary, problem.next_step)
 
 
 def _slot(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
@@ -301,7 +302,9 @@ def _autoset_identities(database: SourceDatabase, _: ConnectorState) -> Iterator
             "remove these tables from replica.identity.autoset.values, and ask their owner to set the "
             "replica identity"
         )
-        yield Finding("missing_privilege", Severity.WARNING, cause, step, kind=FindingKind.STOPS)
+        yield Finding(
+            cause, step, code="missing_privilege", severity=Severity.WARNING, kind=FindingKind.STOPS
+        )
 
 
 def _publication(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
@@ -321,13 +324,16 @@ def _publication(database: SourceDatabase, state: ConnectorState) -> Iterator[Fi
     elif _changes_publication(database, state):
         reason = autocreate.obstacle(live, view, database.rights)
         if reason and live.publication_exists:
-            cause = f"the task cannot alter publication {live.publication}, because {reason}. {mode}"
+            cause = f"the task cannot alter publication {live.publication}, because {reason}"
             yield _stopping(
-                "publication_refused", cause, NextStep(f"{_DISABLE} to use the publication unchanged")
+                "publication_refused",
+                cause,
+                NextStep(f"{_DISABLE} to use the publication unchanged"),
+                (mode,),
             )
         elif reason:
-            cause = f"the task cannot create publication {live.publication}, because {reason}. {mode}"
-            yield _stopping("publication_refused", cause, _create_publication(database))
+            cause = f"the task cannot create publication {live.publication}, because {reason}"
+            yield _stopping("publication_refused", cause, _create_publication(database), (mode,))
     elif is_missing and not _may_write_publication(database, state):
         cause = f"publication {live.publication} does not exist, and the task will not create it"
         yield _stopping("publication_missing", cause, _create_publication(database))
@@ -352,7 +358,9 @@ def _publication_case(database: SourceDatabase, _: ConnectorState) -> Iterator[F
         f'publication.name="{folded}"',
         (psql(f"ALTER PUBLICATION {quoted(name)} RENAME TO {quoted(folded)}", writes=True),),
     )
-    yield Finding("publication_case", Severity.CRITICAL, cause, step, kind=FindingKind.LOSES_EVENTS)
+    yield Finding(
+        cause, step, code="publication_case", severity=Severity.CRITICAL, kind=FindingKind.LOSES_EVENTS
+    )
 
 
 def _unknown_publication(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
@@ -368,16 +376,16 @@ def _unknown_publication(database: SourceDatabase, state: ConnectorState) -> Ite
         outcomes = autocreate.possible_changes(live, view, database.rights)
         at_risk = sorted({table.name for one in outcomes for table in captured_table.without_identity(one)})
     if not at_risk:
-        yield Finding("not_checked", Severity.OK, cause)
+        yield Finding(cause, code="not_checked", severity=Severity.OK)
         return
 
     yield Finding(
-        "no_replica_identity",
-        Severity.CRITICAL if state.is_new else Severity.WARNING,
         f"there is no replica identity on {some_of(at_risk)}, so UPDATE and DELETE will fail if the task "
-        f"publishes these tables. The publication was not checked, because only the worker can resolve "
-        f"{keys}",
+        "publishes these tables",
         NextStep(f"use literal values for {keys}, or create the publication yourself and {_DISABLE}"),
+        explanation=(f"The publication was not checked, because only the worker can resolve {keys}",),
+        code="no_replica_identity",
+        severity=Severity.CRITICAL if state.is_new else Severity.WARNING,
         evidence={"tables": at_risk},
         kind=FindingKind.STOPS,
     )
@@ -424,22 +432,24 @@ def _columns(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
 def _not_checked(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
     """Yield a note for each check that was skipped because it requires the worker or a running task."""
     view = database.view
-    causes = []
+
+    def note(summary: str, *explanation: str) -> Finding:
+        return Finding(summary, explanation=explanation, code="not_checked", severity=Severity.OK)
+
     if database.privileges is None:
-        causes.append(
+        yield note(
             "the privileges of database.user were not checked, because no role with that name was found"
         )
     if entry := unevaluated_filter(view.config):
-        causes.append(f"the captured tables were not checked, because only the worker can evaluate {entry}")
+        yield note(f"the captured tables were not checked, because only the worker can evaluate {entry}")
 
     known_plugins = ("", PLUGIN, *(slot.plugin for slot in database.server.slots))
     lists_plugins = database.server.text("output_plugin_libraries") is not None
     if view.streams and not lists_plugins and _plugin(view) not in known_plugins:
-        causes.append(
-            f"could not check whether plug-in {_plugin(view)} is installed. {PLUGIN} is the only "
-            "supported plug-in that is built into PostgreSQL"
+        yield note(
+            f"could not check whether plug-in {_plugin(view)} is installed",
+            f"{PLUGIN} is the only supported plug-in that is built into PostgreSQL",
         )
-    return (Finding("not_checked", Severity.OK, cause) for cause in causes)
 
 
 CHECKS: Final = (
@@ -533,5 +543,7 @@ def _create_publication(database: SourceDatabase) -> NextStep:
     return captured_table.publishing_step(live, advice, create, listed)
 
 
-def _stopping(code: str, cause: str, step: NextStep) -> Finding:
-    return Finding(code, Severity.CRITICAL, cause, step, kind=FindingKind.STOPS)
+def _stopping(code: str, summary: str, step: NextStep, explanation: tuple[str, ...] = ()) -> Finding:
+    return Finding(
+        summary, step, explanation=explanation, code=code, severity=Severity.CRITICAL, kind=FindingKind.STOPS
+    )

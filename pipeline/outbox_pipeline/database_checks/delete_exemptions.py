@@ -43,12 +43,13 @@ def check(conn: Connection, table: TableName) -> Iterator[Finding]:
             advice += ". Open sessions keep the setting until they reconnect"
 
         yield Finding(
-            "delete_always_allowed",
-            Severity.WARNING,
             f"outbox.allow_delete is always on for {scope}, so the trigger on {table} does not prevent a "
-            "DELETE. If an undelivered event is deleted, the loss cannot be detected or repaired",
+            "DELETE",
             NextStep(advice, (psql(*statements, writes=not exemption.of_server),)),
-            "PostgreSQL docs, ALTER ROLE",
+            explanation=("If an undelivered event is deleted, the loss cannot be detected or repaired",),
+            code="delete_always_allowed",
+            severity=Severity.WARNING,
+            source="PostgreSQL docs, ALTER ROLE",
             kind=FindingKind.LOSES_EVENTS,
         )
 

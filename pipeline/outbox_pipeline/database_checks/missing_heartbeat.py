@@ -34,12 +34,14 @@ def check(live: CapturedTables) -> Finding | None:
     why = _why_none_on_standby(live) if live.on_standby else _why_none(live, view)
     if not why:
         return None
+    harmless = "This is harmless if a job on the primary already updates one of the captured tables regularly"
     return Finding(
-        "no_heartbeat",
-        Severity.WARNING,
         f"the connector's slot does not advance while the captured tables are idle, because {why}",
         _add_heartbeat(live, view),
-        "measured on Debezium 3.7.1.Final",
+        explanation=(harmless,) if live.on_standby else (),
+        code="no_heartbeat",
+        severity=Severity.WARNING,
+        source="measured on Debezium 3.7.1.Final",
         kind=FindingKind.STOPS,
     )
 
@@ -64,10 +66,7 @@ def _why_none_on_standby(live: CapturedTables) -> str:
     without_query = View({**live.config, HEARTBEAT_QUERY: ""})  # it cannot write to its table there
     if any(without_query.is_heartbeat_table(table.name) for table in live.captured):
         return ""
-    return (
-        "no known heartbeat table is captured, and a heartbeat query cannot write to a standby. This is "
-        "harmless if a job on the primary already updates one of the captured tables regularly"
-    )
+    return "no known heartbeat table is captured, and a heartbeat query cannot write to a standby"
 
 
 def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:

@@ -97,9 +97,13 @@ def _not_checked(slot: Slot, reason: str) -> Finding:
         f"could not verify that the logical slot on the standby is a copy of slot {slot.name}, "
         f"because {reason}"
     )
-    return Finding("failover_not_checked", Severity.OK, cause, NextStep(_ASK_A_STANDBY), _GUIDE)
+    return Finding(
+        cause, NextStep(_ASK_A_STANDBY), code="failover_not_checked", severity=Severity.OK, source=_GUIDE
+    )
 
 
 def _would_lose(slot: Slot, reason: str, advice: str | Sentence) -> Finding:
     cause = f"a failover or switchover would lose slot {slot.name}, because {reason}"
-    return Finding("failover_loses_slot", Severity.WARNING, cause, NextStep(advice), _GUIDE)
+    return Finding(
+        cause, NextStep(advice), code="failover_loses_slot", severity=Severity.WARNING, source=_GUIDE
+    )

@@ -50,12 +50,19 @@ def _filtered_keys(live: CapturedTables, view: View, tables: list[SourceTable]) 
         return
 
     cause = f"column.{kind}.list removes key column {some_of(removed)}, so snapshot rows get a wrong key"
-    advice = "remove the key columns from column.exclude.list"
+    advice, exception = "remove the key columns from column.exclude.list", ""
     if kind == "include":
-        cause += ". If the list has no column of a table at all, that table's rows arrive empty instead"
+        exception = "If the list has no column of a table at all, that table's rows arrive empty instead"
         advice = "add the key columns, and all other columns that consumers need, to column.include.list"
     step = NextStep(f"{advice}. If records were sent already, take a new snapshot")
-    yield Finding(CODE, Severity.WARNING, cause, step, kind=FindingKind.LOSES_EVENTS)
+    yield Finding(
+        cause,
+        step,
+        explanation=(exception,),
+        code=CODE,
+        severity=Severity.WARNING,
+        kind=FindingKind.LOSES_EVENTS,
+    )
 
 
 def _keys_of_deletes(live: CapturedTables, view: View, tables: list[SourceTable]) -> Iterator[Finding]:
@@ -75,11 +82,12 @@ def _keys_of_deletes(live: CapturedTables, view: View, tables: list[SourceTable]
     if all(replica_identities.is_accepted(table, demands[table.oid]) for table in with_full):
         advice = "set REPLICA IDENTITY FULL on each table. Updates and deletes will then write more WAL"
     yield Finding(
-        CODE,
-        Severity.WARNING,
         f"deletes from {some_of([table.name for table in affected])} arrive with a wrong key, because the "
-        "replica identity lacks a key column. Consumers that rely on the key do not remove the deleted row",
+        "replica identity lacks a key column",
         NextStep(advice),
+        explanation=("Consumers that rely on the key do not remove the deleted row",),
+        code=CODE,
+        severity=Severity.WARNING,
         kind=FindingKind.LOSES_EVENTS,
         is_precaution=not any(table.was_deleted_from for table in affected),
     )

@@ -159,7 +159,7 @@ def _other_plugins(plugins: str, role: str, provider: Provider) -> Finding:
 
     finding = _exposes("role_other_plugins", cause, f"if no slot uses test_decoding, {how}")
     return (
-        Finding(finding.code, Severity.OK, cause, finding.next_step) if PLUGINS in provider.fixed else finding
+        Finding.of(finding, code=finding.code, severity=Severity.OK) if PLUGINS in provider.fixed else finding
     )
 
 
@@ -169,10 +169,9 @@ def _logins(reach: RoleReach, role: str, database: str) -> Iterator[Finding]:
         how = "without a password" if wide[0].method == "trust" else "from any address"
         yield _exposes(
             "role_open_login",
-            f"line {wide[0].line} of pg_hba.conf lets role {role} connect {how}. The role has the "
-            "REPLICATION attribute, so it can read all data on the server",
+            f"line {wide[0].line} of pg_hba.conf lets role {role} connect {how}",
             _hba_step(role, database),
-        )
+        ).explained("The role has the REPLICATION attribute, so it can read all data on the server")
     if physical := admitting(reach.rules, role, reach.memberships, None):
         yield _exposes(
             "role_physical_replication",
@@ -184,6 +183,7 @@ def _logins(reach: RoleReach, role: str, database: str) -> Iterator[Finding]:
 
 def _other_databases(reach: RoleReach, role: str, database: str, provider: Provider) -> Iterator[Finding]:
     knows_rules = reach.hba_readable and provider.has_superuser  # a provider's rules cannot be changed
+    unread = ""
     if knows_rules:
         names = [name for name in reach.databases if admitting(reach.rules, role, reach.memberships, name)]
         note, step = "", _hba_step(role, database)
@@ -194,15 +194,18 @@ def _other_databases(reach: RoleReach, role: str, database: str, provider: Provi
             f"grant CONNECT to the roles that use these databases, then revoke it from PUBLIC and {role}",
         )
         if provider.has_superuser:
-            note = ", unless pg_hba.conf prevents it. The current user is not allowed to read that file"
+            note, unread = (
+                ", unless pg_hba.conf prevents it",
+                "The current user is not allowed to read that file",
+            )
             step = f"run {outboxctl('doctor')} as a superuser. Alternatively, {step}"
     if names:
         cause = (
             f"role {role} can connect to other databases ({some_of(names, 5)}) and decode their changes{note}"
         )
-        finding = _exposes("role_other_databases", cause, step)
+        finding = _exposes("role_other_databases", cause, step).explained(unread)
         # PUBLIC has CONNECT by default, so without the rules, a warning would appear even for a secure setup.
-        yield finding if knows_rules else Finding(finding.code, Severity.OK, cause, finding.next_step)
+        yield finding if knows_rules else Finding.of(finding, code=finding.code, severity=Severity.OK)
 
 
 def _other_rights(reach: RoleReach, role: str) -> Iterator[Finding]:
@@ -229,4 +232,11 @@ def _hba_step(role: str, database: str) -> str:
 
 
 def _exposes(code: str, cause: str, next_step: str) -> Finding:
-    return Finding(code, Severity.WARNING, cause, NextStep(next_step), SOURCE, kind=FindingKind.EXPOSES)
+    return Finding(
+        cause,
+        NextStep(next_step),
+        code=code,
+        severity=Severity.WARNING,
+        source=SOURCE,
+        kind=FindingKind.EXPOSES,
+    )

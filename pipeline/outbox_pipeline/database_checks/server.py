@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import Finding, NextStep, Problem, Severity
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
@@ -76,17 +76,15 @@ class WrongSetting:
     remedy: str
     statement: str = ""
     inspection: str = ""
-    explanation: str = ""  # replaces the default wording of `problem`
+    summary: str = ""  # replaces the default wording
 
     @property
-    def problem(self) -> str:
-        return self.explanation or f"{self.change.field} is {self.change.have} but must be {self.change.want}"
-
-    @property
-    def next_step(self) -> NextStep:
-        if not self.statement:
-            return NextStep(self.remedy, (psql(self.inspection),) if self.inspection else ())
-        return NextStep("run this as a superuser, then restart PostgreSQL", (psql(self.statement),))
+    def problem(self) -> Problem:
+        summary = self.summary or f"{self.change.field} is {self.change.have} but must be {self.change.want}"
+        if self.statement:
+            advice = "run this as a superuser, then restart PostgreSQL"
+            return Problem(summary, NextStep(advice, (psql(self.statement),)))
+        return Problem(summary, NextStep(self.remedy, (psql(self.inspection),) if self.inspection else ()))
 
 
 def read(conn: Connection) -> LiveServer:
@@ -106,14 +104,14 @@ def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
     if live.in_recovery:
         standby = FieldChange("role", "standby", "primary")
         remedy = "point postgres.admin at the primary"
-        wrong.insert(0, WrongSetting(standby, remedy, explanation="the server is a standby, not a primary"))
+        wrong.insert(0, WrongSetting(standby, remedy, summary="the server is a standby, not a primary"))
 
     if not wrong:
         return ObjectPlan(KIND, name, State.PRESENT)
     return blocked(
         KIND,
         name,
-        "; ".join(setting.problem for setting in wrong),
+        "; ".join(setting.problem.summary for setting in wrong),
         "; ".join(setting.remedy for setting in wrong),
         changes=[setting.change for setting in wrong],
     )
@@ -146,8 +144,8 @@ def wrong_settings(
                 f'set plugin.name="{PLUGIN}", which is built in. Alternatively, install the plug-in, {remedy}'
             )
         change = FieldChange("output_plugin_libraries", libraries or "empty", f"with {plugin}")
-        explanation = f"output_plugin_libraries ({change.have}) does not include {plugin}"
-        yield WrongSetting(change, remedy, explanation=explanation)
+        summary = f"output_plugin_libraries ({change.have}) does not include {plugin}"
+        yield WrongSetting(change, remedy, summary=summary)
 
     yield from _full_limits(live, new_slots, new_senders)
 
@@ -160,9 +158,12 @@ def findings(live: LiveServer) -> Iterator[Finding]:
     if live.decodes_on_demand and live.has_standby:
         yield _warning(
             "wal_level_with_standby",
-            "wal_level is replica, and there is a standby. If the primary loses its last logical slot, "
-            "which can happen during a recovery, the logical slots on its standbys are invalidated too",
+            "wal_level is replica, and there is a standby",
             live.provider.how_to_enable_decoding(),
+            explanation=(
+                "If the primary loses its last logical slot, which can happen during a recovery, the "
+                "logical slots on its standbys are invalidated too",
+            ),
         )
 
     for code, cause, setting, value in _risky_settings(live):
@@ -209,8 +210,15 @@ def _risky_settings(live: LiveServer) -> Iterator[tuple[str, str, str, str]]:
         yield "no_spare_senders", cause, "max_wal_senders", str(senders + 4)
 
 
-def _warning(code: str, cause: str, remedy: str) -> Finding:
-    return Finding(code, Severity.WARNING, cause, NextStep(remedy), "PostgreSQL docs, Replication settings")
+def _warning(code: str, summary: str, remedy: str, explanation: tuple[str, ...] = ()) -> Finding:
+    return Finding(
+        summary,
+        NextStep(remedy),
+        explanation=explanation,
+        code=code,
+        severity=Severity.WARNING,
+        source="PostgreSQL docs, Replication settings",
+    )
 
 
 def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator[WrongSetting]:
@@ -224,12 +232,12 @@ def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator
             in_use = "all" if used >= limit else used
             want = f"more than {used}" if needed == 1 else f"at least {used + needed}"
             change = FieldChange(setting, f"{limit}, {in_use} in use", want)
-            explanation = f"{setting} is {limit} ({in_use} in use) but must be {want}"
+            summary = f"{setting} is {limit} ({in_use} in use) but must be {want}"
             raise_limit = live.provider.how_to_set(setting, str(used + needed + 3), restart=True)
             unused = _unused_slots(live) if setting == "max_replication_slots" else []
             if not unused:
                 statement = _alter_system(live, setting, used + needed + 3)
-                yield WrongSetting(change, raise_limit, statement, explanation=explanation)
+                yield WrongSetting(change, raise_limit, statement, summary=summary)
                 continue
 
             # No command drops a slot, because its reader may only be stopped.
@@ -238,7 +246,7 @@ def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator
                 "no longer needed, drop the slot with pg_drop_replication_slot. This needs no restart, but "
                 f"the slot's unread changes are lost. Otherwise, {raise_limit}"
             )
-            yield WrongSetting(change, remedy, inspection=_SHOW_UNUSED_SLOTS, explanation=explanation)
+            yield WrongSetting(change, remedy, inspection=_SHOW_UNUSED_SLOTS, summary=summary)
 
 
 def _unused_slots(live: LiveServer) -> list[str]:

@@ -55,11 +55,21 @@ def findings(live: CapturedTables, pid: int | None, other_slots: Sequence[str]) 
         return
 
     cause = (
-        f"publication {live.publication} includes every new table, even if the connector does not capture "
-        f"it. Every published table needs a replica identity, but there is none on {some_of(unwanted)}"
+        f"publication {live.publication} includes every new table, even if the connector does not capture it"
+    )
+    explanation = (
+        f"Every published table needs a replica identity, but there is none on {some_of(unwanted)}",
     )
     step = _replacement(live, pid, other_slots)
-    yield Finding(CODE, Severity.WARNING, cause, step, kind=FindingKind.STOPS, is_precaution=True)
+    yield Finding(
+        cause,
+        step,
+        explanation=explanation,
+        code=CODE,
+        severity=Severity.WARNING,
+        kind=FindingKind.STOPS,
+        is_precaution=True,
+    )
 
 
 def mentioned_in(finding: Finding) -> Finding:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Protocol
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError, Unreachable
-from outbox_connectors.findings import Finding, NextStep
+from outbox_connectors.findings import Finding, Problem
 from outbox_connectors.record import OutboxEvent, Row
 from outbox_connectors.shared.service.metrics import (
     MetricReading,
@@ -161,7 +161,7 @@ class DestinationNames:
     servers: tuple[str, ...] = ("connect", "kafka")  # those that are sampled besides PostgreSQL
     holder: str = "topic"  # the term for the place that holds a published event
     parts: tuple[tuple[str, str], ...] = ()  # kind and name of what is shown when there is no sample
-    why_behind: tuple[str, NextStep] | None = None  # used if the watch's samples do not show the cause
+    why_behind: Problem | None = None  # used if the watch's samples do not show the cause
 
     @property
     def only_relay(self) -> bool:

@@ -23,7 +23,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.transport import NoConnectApi
-from outbox_pipeline.database_checks import captured_table
+from outbox_pipeline.database_checks import routed_table
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, record_sample
 from outbox_pipeline.provision import delivery_check
@@ -271,7 +271,7 @@ def why_table_is_not_enough(pipeline: Pipeline) -> str | None:
     if definition.ownership.our_connector:
         return None
 
-    captured = captured_table.list_captured_by(pipeline.conn, render_for_oldest(definition))
+    captured = routed_table.list_captured_by(pipeline.conn, render_for_oldest(definition))
     if others := [table for table in captured if table != definition.outbox.table]:
         return f"the connector also captures table {others[0]}"
     return _why_records_differ(pipeline)

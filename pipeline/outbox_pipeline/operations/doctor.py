@@ -62,7 +62,7 @@ _WORK_WHILE_BLOCKED = frozenset({event_topics.KIND, indexes.KIND, roles.GRANTS})
 _PLAN_SOURCE = "outboxctl plan"
 _STATUS_SOURCE = "outboxctl status"
 # `status` reports it if one of these objects is missing, because it can also detect whether events were lost.
-_ABSENCE_IS_A_VERDICT = frozenset({publications.KIND, slots.KIND, tables.KIND})
+_ABSENCE_IS_A_VERDICT = frozenset({slots.KIND, tables.KIND})
 # Maps a difference in the plan to the findings that describe the same problem with a better next step.
 _EXPLAINED_BY: dict[str, set[str]] = {
     "server_blocked": {server.WRONG_SETTING},
@@ -74,7 +74,6 @@ _EXPLAINED_BY: dict[str, set[str]] = {
         LATE_PUBLICATION,
     },
     LATE_PUBLICATION: {"publication_missing"},
-    "publication_different": {"table_not_published"},
     "connector_different": {"configuration_drift"},
     "connector_blocked": {"connector_stopped"},
 }
@@ -111,35 +110,25 @@ def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence
     `not_checked` lists what `status` could not check. If the database is a copy, only the findings of
     `status` are kept, because the advice in the other findings could be harmful on a copy.
     """
+    checked = {finding.code for finding in report.findings}
     faults = [
         replace(finding, next_step=_after_doctor(finding.next_step), source=finding.source or _STATUS_SOURCE)
         for finding in status
-        if finding.severity is not Severity.OK and not _is_repeated(finding, report)
+        if finding.severity is not Severity.OK
+        and not (finding.restates and checked.issuperset(finding.restates))
     ]
 
     codes = {fault.code for fault in faults}
     if "other_database" in codes:
         return Report(tuple(faults), ())
 
-    all_codes = codes | {finding.code for finding in report.findings}
+    all_codes = codes | checked
     of_setup = [
         finding
         for finding in report.findings
         if finding.code not in codes and all_codes.isdisjoint(_EXPLAINED_BY.get(finding.code, ()))
     ]
     return Report(_worst_first([*faults, *of_setup]), (*report.unreachable, *not_checked))
-
-
-def _is_repeated(of_status: Finding, report: Report) -> bool:
-    """Return whether a finding of `outboxctl status` duplicates a connector check in `report`."""
-    if of_status.code == "database_problem":
-        codes = of_status.evidence["findings"]
-        assert isinstance(codes, list)
-        return {finding.code for finding in report.findings}.issuperset(codes)
-
-    # Only the findings of these checks have a `kind`.
-    causes = {finding.cause for finding in report.findings if finding.kind is not None}
-    return (of_status.kind is not None or "finding" in of_status.evidence) and of_status.cause in causes
 
 
 def _after_doctor(step: NextStep) -> NextStep:
@@ -224,7 +213,7 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
     if slot := slots.find_any(conn, definition):
         cause = f"slot {slot.name} exists: a connector publishes this outbox, so the relay does not start"
         step = NextStep(publisher.with_kafka(definition, f"run {outboxctl('switch --to relay')}"))
-        findings.append(Finding("slot_blocks_relay", Severity.CRITICAL, cause, step))
+        findings.append(Finding(cause, step, code="slot_blocks_relay", severity=Severity.CRITICAL))
 
     unreachable = [
         f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
@@ -283,7 +272,7 @@ def _check_topics(definition: Definition) -> Iterator[Finding]:
     """Check the topics' replicas and retention in Kafka. Callers check the definition's retention."""
     if not definition.kafka.client:
         cause = f"the topics were not checked, because {UNKNOWN_ADDRESS}"
-        yield Finding("topics_not_checked", Severity.OK, cause, NextStep(GIVE_ADDRESS))
+        yield Finding(cause, NextStep(GIVE_ADDRESS), code="topics_not_checked", severity=Severity.OK)
         return
 
     yield from event_topics.replica_findings(event_topics.read_cluster(definition))
@@ -298,7 +287,7 @@ def _position_findings(positions: offsets.Positions) -> Iterator[Finding]:
         if proven_diverged or sends_all_rows:
             yield finding
     if not positions.offset_known:
-        yield Finding("offset_not_checked", Severity.OK, OFFSET_NOT_OFFERED)
+        yield Finding(OFFSET_NOT_OFFERED, code="offset_not_checked", severity=Severity.OK)
 
 
 def _inspect_slot(definition: Definition) -> Iterator[Finding]:
@@ -322,7 +311,7 @@ def _plan_findings(planned: ObjectPlan, repair: Command = APPLY) -> Iterator[Fin
 
     `repair` is the command that carries out the plan. The current role's rights affect only the advice.
     """
-    if planned.optional:  # a connector that is only watched works without it
+    if planned.optional or planned.has_verdict:  # a watched connector works without an optional one
         return
 
     advice = ""
@@ -332,7 +321,13 @@ def _plan_findings(planned: ObjectPlan, repair: Command = APPLY) -> Iterator[Fin
 
     title = f"{planned.kind} {planned.name}"
     for warning in planned.warnings:
-        yield Finding(f"{planned.kind}_warning", Severity.WARNING, warning, NextStep(), _PLAN_SOURCE)
+        yield Finding(
+            warning,
+            NextStep(),
+            code=f"{planned.kind}_warning",
+            severity=Severity.WARNING,
+            source=_PLAN_SOURCE,
+        )
 
     if planned.state is State.PRESENT or planned.unreachable:
         return
@@ -342,11 +337,11 @@ def _plan_findings(planned: ObjectPlan, repair: Command = APPLY) -> Iterator[Fin
     fields = ", ".join(f"{change.field} is {change.have}" for change in planned.changes[:3])
     state = f"is {planned.state}: {fields}" if fields else f"is {planned.state}"
     yield Finding(
-        f"{planned.kind}_{planned.state}",
-        Severity.CRITICAL if _stops_delivery(planned) else Severity.WARNING,
         f"{title} {planned.why or state}",
         NextStep(planned.remedy) or NextStep(advice, (repair,)),
-        _PLAN_SOURCE,
+        code=f"{planned.kind}_{planned.state}",
+        severity=Severity.CRITICAL if _stops_delivery(planned) else Severity.WARNING,
+        source=_PLAN_SOURCE,
     )
 
 
@@ -401,8 +396,9 @@ def _check_heartbeat_sender(
     )
     cause = "no process sends the heartbeat: the slot of an idle outbox does not advance and WAL accumulates"
     remedy = f"run {outboxctl('watch')} (or watch --heartbeat-only) as a service"
+    also = ""
     if reason:
-        cause += f"; {outboxctl('watch')} would not send it either: {reason}"
+        also = f"{outboxctl('watch')} would not send it either: {reason}"
         remedy = (
             f"run {outboxctl('doctor')} again when Kafka Connect is reachable"
             if client is None
@@ -411,7 +407,12 @@ def _check_heartbeat_sender(
         )
 
     yield Finding(
-        "no_heartbeat_sender", Severity.WARNING, cause, NextStep(remedy), "measured on PostgreSQL 15 and 18"
+        cause,
+        NextStep(remedy),
+        explanation=(also,),
+        code="no_heartbeat_sender",
+        severity=Severity.WARNING,
+        source="measured on PostgreSQL 15 and 18",
     )
 
 
@@ -478,4 +479,4 @@ def _check_connector(shard: Pipeline) -> Iterator[Finding]:
     yield from _run_connector_checks(conn, client, definition, with_secrets)
 
     for verdict in _position_findings(shard.read_positions(config)):
-        yield replace(verdict, cause=definition.about(verdict.cause), source="offset against slot")
+        yield replace(verdict, summary=definition.about(verdict.summary), source="offset against slot")

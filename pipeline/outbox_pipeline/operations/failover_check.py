@@ -123,25 +123,25 @@ def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) 
             NextStep("let the standby catch up"),
         )
     if not slot.stopped and not (slot.live.failover and standby.primary_slot in primary.waits_for):
-        yield _no_go("standby_not_awaited", *_not_awaited(primary, standby, slot.name))
+        yield _not_awaited(primary, standby, slot.name)
     if not (slot.stopped or slot.retries_on_standby):
         yield Finding(
-            "fails_before_promotion",
-            Severity.WARNING,
-            f"the connector of slot {slot.name} fails if it reaches the standby before the promotion. "
-            f"Debezium {FAILS_BEFORE_PROMOTION.release} and later do not retry that error",
+            f"the connector of slot {slot.name} fails if it reaches the standby before the promotion",
             NextStep(
                 "promote the standby before its address changes, or restart the failed task afterwards. To "
                 f"make the task retry, set {RETRIABLE_ERRORS} (docs/how-to/fail-over.md)"
             ),
+            explanation=(f"Debezium {FAILS_BEFORE_PROMOTION.release} and later do not retry that error",),
+            code="fails_before_promotion",
+            severity=Severity.WARNING,
         )
     if absent := [name for name in standby.waits_for if name not in standby.standbys]:
         yield Finding(
-            "will_wait",
-            Severity.WARNING,
-            f"synchronized_standby_slots of the standby lists {', '.join(absent)}: after the promotion, the "
-            "connector receives no changes until a standby uses that slot",
+            f"synchronized_standby_slots of the standby lists {', '.join(absent)}",
             NextStep("clear the setting on the standby, or attach such a standby right after the promotion"),
+            reason="after the promotion, the connector receives no changes until a standby uses that slot",
+            code="will_wait",
+            severity=Severity.WARNING,
         )
 
 
@@ -174,7 +174,7 @@ def _copy(standby: FailoverServer, slot: FailoverSlot, live: Slot) -> Iterator[F
             cause = (
                 f"the standby's copy of slot {slot.name} is usable, but its last update was skipped{skipped}"
             )
-            yield Finding("slot_sync_skipped", Severity.OK, cause)
+            yield Finding(cause, code="slot_sync_skipped", severity=Severity.OK)
         return
     yield _no_go("slot_not_synchronized", f"slot {slot.name} {problem}{skipped}", NextStep(advice))
 
@@ -188,13 +188,13 @@ def _follows(live: Slot, copy: Slot) -> bool:
     return same and here is not None and there is not None and there <= here
 
 
-def _not_awaited(primary: FailoverServer, standby: FailoverServer, name: str) -> tuple[str, NextStep]:
+def _not_awaited(primary: FailoverServer, standby: FailoverServer, name: str) -> Finding:
     cause = f"the reader of slot {name} can get ahead of the standby at any moment"
     advice = "stop the connector during the failover"
     if primary.major >= SYNCS_SLOTS and standby.primary_slot in primary.standbys:
         advice += f", or list {standby.primary_slot} in synchronized_standby_slots of the primary"
-    return cause, NextStep(advice, (outboxctl("connectors stop"),))
+    return _no_go("standby_not_awaited", cause, NextStep(advice, (outboxctl("connectors stop"),)))
 
 
 def _no_go(code: str, cause: str, step: NextStep) -> Finding:
-    return Finding(code, Severity.CRITICAL, cause, step)
+    return Finding(cause, step, code=code, severity=Severity.CRITICAL)

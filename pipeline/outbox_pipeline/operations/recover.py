@@ -256,7 +256,7 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
     if connector_fault is not None:
         worst = connector_fault
     elif can_resume and config is None and any(gap.code == _UNFINISHED.code for gap in gaps):
-        worst = Finding(EVENTS_MISSING, Severity.CRITICAL, _UNFINISHED.cause)
+        worst = Finding(_UNFINISHED.cause, code=EVENTS_MISSING, severity=Severity.CRITICAL)
 
     cause = definition.about(worst.cause)
     if worst.severity is not Severity.CRITICAL:
@@ -285,13 +285,15 @@ def _connector_fault(
     """
     publication = pipeline.definition.postgres.publication
     if status is not None and status.failed:
-        fault = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
+        fault = Finding(
+            f"the task has failed: {status.trace_line}", code="task_failed", severity=Severity.CRITICAL
+        )
         risk = cutover.why_slot_has_more(pipeline.conn, pipeline.definition)
     elif _is_undecodable(pipeline):
         cause = f"slot {pipeline.slot} is older than publication {publication} and cannot be decoded"
-        fault, risk = Finding(_UNDECODABLE, Severity.CRITICAL, cause), None
+        fault, risk = Finding(cause, code=_UNDECODABLE, severity=Severity.CRITICAL), None
     elif restart_guard.drops_slot(config):
-        fault = Finding("slot_drop_on_stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
+        fault = Finding(restart_guard.DROPS_SLOT, code="slot_drop_on_stop", severity=Severity.CRITICAL)
         risk = None
         if pipeline.definition.outbox.rows is RowPolicy.DELETED:  # the slot is gone before it can be decoded
             risk = "the application may delete rows; if it does not, set outbox.rows: kept"

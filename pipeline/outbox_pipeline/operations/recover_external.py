@@ -60,17 +60,19 @@ def judge_slot(shard: Pipeline) -> Finding:
     """
     name, slot = shard.slot, catalog.read_slot(shard.conn, shard.slot)
     if slot is None:
-        return Finding(PositionCode.SLOT_MISSING, Severity.CRITICAL, f"slot {name} does not exist")
+        return Finding(
+            f"slot {name} does not exist", code=PositionCode.SLOT_MISSING, severity=Severity.CRITICAL
+        )
     if slot.lost:
-        return Finding(PositionCode.SLOT_LOST, Severity.CRITICAL, f"slot {name} is lost")
+        return Finding(f"slot {name} is lost", code=PositionCode.SLOT_LOST, severity=Severity.CRITICAL)
 
     if not slot.active:
         shard.on_progress(f"waiting up to {READER_SECONDS:.0f} s for the connector to read slot {name}")
     attempts = backoff.pace_attempts(READER_SECONDS, POLL_SECONDS)
     has_reader = any(external_connector.is_reading(shard) for _ in attempts)
     if has_reader and not slots.is_undecodable_when_released(shard.conn, shard.definition):
-        return Finding(PositionCode.RESUMES, Severity.OK, f"the connector reads slot {name}")
-    return Finding(NOT_READ, Severity.CRITICAL, f"nothing reads slot {name}")
+        return Finding(f"the connector reads slot {name}", code=PositionCode.RESUMES, severity=Severity.OK)
+    return Finding(f"nothing reads slot {name}", code=NOT_READ, severity=Severity.CRITICAL)
 
 
 def steps(shard: Pipeline, diagnosis: Finding) -> Iterator[str]:

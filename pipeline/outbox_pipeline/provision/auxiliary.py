@@ -339,7 +339,7 @@ def describe_recorded_loss(pipeline: Pipeline) -> str | None:
     if missing := count_stored_missing(pipeline.conn, pipeline.definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
     gaps = gap_table.read_open_gaps(pipeline.conn, pipeline.definition)
-    return gap_table.described(gaps) if gaps else None
+    return gap_table.described(gaps).cause if gaps else None
 
 
 def read_loss_warnings(pipeline: Pipeline) -> tuple[str, ...]:

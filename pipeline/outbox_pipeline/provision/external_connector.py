@@ -17,7 +17,7 @@ from outbox_connectors.connector.versions import ASSUMED
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.shell import outboxctl
-from outbox_pipeline.database_checks import captured_table
+from outbox_pipeline.database_checks import routed_table
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import ObjectPlan, Removal, State
@@ -86,14 +86,14 @@ def findings(shard: Pipeline) -> Iterator[Finding]:
     yield from checks.check(
         wanted,
         postgres_major=major,
-        table=captured_table.read(shard.conn, wanted),
+        table=routed_table.read(shard.conn, wanted),
         own_format=not definition.ownership.all_ours,
     )
     yield Finding(
-        "connector_external",
-        Severity.OK,
         f"connector {shard.connector} is managed externally: {_NOT_CHECKED}, so they were not checked",
         NextStep("compare its configuration with the output of this command", (outboxctl("render"),)),
+        code="connector_external",
+        severity=Severity.OK,
     )
 
 

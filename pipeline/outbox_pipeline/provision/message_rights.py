@@ -79,7 +79,7 @@ def findings(live: LiveMessageRights, provider: Provider = OWN_SERVER) -> Iterat
     cause = f"PUBLIC may execute {NAME}, which {REASON}"
     if not (provider.has_superuser or live.ours):
         step = NextStep(f"only {provider.name} can revoke that, so give logins only to those you trust")
-        yield Finding("messages_public", Severity.OK, cause, step)
+        yield Finding(cause, step, code="messages_public", severity=Severity.OK)
         return
 
     owner = "the owner of the function" + " (a superuser)" * provider.has_superuser
@@ -89,4 +89,11 @@ def findings(live: LiveMessageRights, provider: Provider = OWN_SERVER) -> Iterat
         )
     )
     source = "measured on Debezium 3.7.0.Final"
-    yield Finding("messages_public", Severity.WARNING, cause, step, source, kind=FindingKind.EXPOSES)
+    yield Finding(
+        cause,
+        step,
+        code="messages_public",
+        severity=Severity.WARNING,
+        source=source,
+        kind=FindingKind.EXPOSES,
+    )

@@ -23,4 +23,4 @@ def check(conn: Connection, client: ConnectClient | None = None) -> list[Finding
             debezium, connect = client.debezium_version(), client.connect_version()
 
     note = newer_than_tested(server_major(conn), debezium, connect)
-    return [Finding("newer_than_tested", Severity.OK, note)] if note else []
+    return [Finding(note, code="newer_than_tested", severity=Severity.OK)] if note else []

@@ -30,6 +30,7 @@ from outbox_pipeline.servers.plan import (
 from outbox_pipeline.servers.postgres import lsn, shard_layout, step_sql
 from outbox_pipeline.servers.postgres.catalog import Publication, Rights, Slot
 from outbox_pipeline.servers.postgres.positions import PLUGIN
+from outbox_pipeline.servers.postgres.publication_faults import PublicationFault, faults_of
 from outbox_pipeline.servers.postgres.slots import steps_past_publication
 
 KIND = "publication"
@@ -49,42 +50,25 @@ def plan(
 
     Pass `owns_table=True` if the current role owns the outbox table or is about to create the table.
     """
-    name = definition.postgres.publication
+    wrong_filter = live and _wrong_filter(live, definition)
+    faults = faults_of(live, str(definition.outbox.table), wrong_filter=wrong_filter is not None)
     if live is None:
         planned = _plan_missing(definition, rights, owns_table)
-        return replace(
-            planned,
-            warnings=tuple(_missed_rows_warnings(planned, definition, rights.server_major, slot, now)),
-        )
+    elif table_exists and PublicationFault.NOT_COVERED in faults and contains(live, definition):
+        planned = _plan_left_out(live, definition, faults)
+    elif partial := wrong_filter or _column_list(live, definition):
+        return replace(_plan_partial(definition, partial), has_verdict=bool(faults))
+    else:
+        # This is blocked if there are changes and the current role does not own the publication.
+        changes = list(_safe_changes(live, definition, faults))
+        planned = plan_changes(KIND, definition.postgres.publication, live, rights, changes)
+        if definition.ownership.our_connector:
+            planned = replace(planned, warnings=tuple(surplus(live, definition)))
+        if not changes:
+            return planned
 
-    if table_exists and not live.covers_table and contains(live, definition):
-        planned = _plan_left_out(live, definition)
-        missed = _missed_rows_warnings(planned, definition, rights.server_major, slot, now)
-        return replace(planned, warnings=tuple(missed))
-
-    filtered = _filter_on_outbox(live, definition)
-    if filtered is not None:
-        shard = definition.shard
-        problem = f"does not publish exactly {shard}" if shard else "publishes only part of the outbox"
-        return blocked(
-            KIND,
-            name,
-            f"{problem}: {filtered.field} {filtered.have}",
-            _checked_script(
-                definition,
-                f"ALTER PUBLICATION {quoted(name)} DROP TABLE {_table(definition)}",
-                f"ALTER PUBLICATION {quoted(name)} ADD TABLE {member(definition).as_string(None)}",
-            ),
-            changes=[filtered],
-        )
-
-    # This is blocked if there are changes and the current role does not own the publication.
-    planned = plan_changes(KIND, name, live, rights, list(_safe_changes(live, definition)))
-
-    warnings = tuple(surplus(live, definition)) if definition.ownership.our_connector else ()
-    if planned.changes:
-        warnings += tuple(_missed_rows_warnings(planned, definition, rights.server_major, slot, now))
-    return replace(planned, warnings=warnings)
+    missed = _missed_rows_warnings(planned, definition, rights.server_major, slot, now)
+    return replace(planned, warnings=(*planned.warnings, *missed), has_verdict=bool(faults))
 
 
 def contains(live: Publication, definition: Definition) -> bool:
@@ -113,10 +97,22 @@ def needs_root(definition: Definition) -> bool:
     return existing or definition.outbox.partition is Partitioning.DAILY
 
 
-def _plan_left_out(live: Publication, definition: Definition) -> ObjectPlan:
+def _plan_partial(definition: Definition, change: FieldChange) -> ObjectPlan:
+    """Return a blocked plan for a publication that has the wrong row filter, or a column list."""
+    name, shard = definition.postgres.publication, definition.shard
+    problem = f"does not publish exactly {shard}" if shard else "publishes only part of the outbox"
+    script = _checked_script(
+        definition,
+        f"ALTER PUBLICATION {quoted(name)} DROP TABLE {_table(definition)}",
+        f"ALTER PUBLICATION {quoted(name)} ADD TABLE {member(definition).as_string(None)}",
+    )
+    return blocked(KIND, name, f"{problem}: {change.field} {change.have}", script, changes=[change])
+
+
+def _plan_left_out(live: Publication, definition: Definition, faults: list[PublicationFault]) -> ObjectPlan:
     """Return a blocked plan for a publication that `contains` the outbox but does not actually publish it."""
     name, outbox = definition.postgres.publication, str(definition.outbox.table)
-    if outbox in live.excluded:
+    if PublicationFault.EXCLUDED in faults:
         why = f"has {outbox} in its EXCEPT list, which only a superuser may change"
         return blocked(KIND, name, why, _checked_script(definition, live.ending_exclusion(name, [outbox])))
     remedy = "make sure that neither the table nor one of its partitions is unlogged"
@@ -185,8 +181,8 @@ def _entry(live: Publication, definition: Definition) -> Mapping[str, Any] | Non
     return None
 
 
-def _filter_on_outbox(live: Publication, definition: Definition) -> FieldChange | None:
-    """Return how the outbox's row filter or column list differs from the expected one, if it does."""
+def _wrong_filter(live: Publication, definition: Definition) -> FieldChange | None:
+    """Return how the outbox's row filter differs from the expected one, if it does."""
     entry = _entry(live, definition)
     if not contains(live, definition):
         return None
@@ -198,13 +194,19 @@ def _filter_on_outbox(live: Publication, definition: Definition) -> FieldChange 
     if not shard_layout.filter_matches(have, shard, key):
         want = shard_layout.condition(shard, key).as_string(None) if shard else "none"
         return FieldChange("row filter", have or "none", want)
+    return None
 
+
+def _column_list(live: Publication, definition: Definition) -> FieldChange | None:
+    entry = _entry(live, definition)
     if entry is not None and entry["columns"] is not None:
         return FieldChange("column list", f"only the columns at positions {entry['columns']}", "none")
     return None
 
 
-def _safe_changes(live: Publication, definition: Definition) -> Iterator[Change]:
+def _safe_changes(
+    live: Publication, definition: Definition, faults: list[PublicationFault]
+) -> Iterator[Change]:
     """Yield the changes that `apply` makes to an existing publication. Nothing is ever removed."""
     publication = sql.Identifier(definition.postgres.publication)
     if not contains(live, definition):
@@ -216,7 +218,7 @@ def _safe_changes(live: Publication, definition: Definition) -> Iterator[Change]
         if "update" in live.operations or "delete" in live.operations:
             yield change, sql.Composed([sql.SQL(step_sql.write_check([_table(definition)]))])
 
-    if "insert" not in live.operations:
+    if PublicationFault.NO_INSERTS in faults:
         operations = ", ".join(("insert", *live.operations))
         yield (
             FieldChange("publish", ", ".join(live.operations) or "nothing", operations),

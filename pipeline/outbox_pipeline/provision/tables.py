@@ -462,11 +462,11 @@ def check_added_position(conn: Connection, outbox: Outbox, planned: ObjectPlan) 
     planned = replace(planned, warnings=(*planned.warnings, estimate))
 
     obstacle = position_column.find_obstacle(conn, outbox.table)
-    if obstacle is None or (obstacle.lacks_right and planned.state is State.BLOCKED):
+    if obstacle is None or (obstacle.lacks_privilege and planned.state is State.BLOCKED):
         return planned
-    if obstacle.lacks_right:
-        return not_permitted(planned, obstacle.why, obstacle.remedy)
-    return blocked(KIND, planned.name, obstacle.why, obstacle.remedy, changes=planned.changes)
+    if obstacle.lacks_privilege:
+        return not_permitted(planned, obstacle.cause, str(obstacle.next_step))
+    return blocked(KIND, planned.name, obstacle.cause, str(obstacle.next_step), changes=planned.changes)
 
 
 def _position_column(live: LiveTable, outbox: Outbox) -> sql.Composed:
@@ -517,11 +517,14 @@ def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
     table = outbox.table
     if TRIGGER in live.row_triggers:
         statement = statements.compose("enable_row_trigger", table=table, trigger=sql.Identifier(TRIGGER))
-        yield FieldChange(f"trigger {TRIGGER}", "disabled", "enabled"), statement
+        yield FieldChange(f"trigger {TRIGGER}", "disabled", "enabled", ChangeKind.ROW_TRIGGER), statement
         return
 
     statement = statements.compose("create_copy_trigger", table=table)
-    yield FieldChange(f"trigger {TRIGGER}", "missing", "BEFORE INSERT FOR EACH ROW"), statement
+    yield (
+        FieldChange(f"trigger {TRIGGER}", "missing", "BEFORE INSERT FOR EACH ROW", ChangeKind.ROW_TRIGGER),
+        statement,
+    )
 
 
 def _delete_trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:

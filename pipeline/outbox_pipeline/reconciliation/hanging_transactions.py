@@ -238,10 +238,10 @@ def finding_of(hanging: Collection[OverdueTransaction], servers: str) -> Finding
     """Describe hanging transactions, with the step that unblocks their partitions."""
     first, *others = hanging
     cause = (
-        f"a Kafka transaction at offset {first.offset} (topic {first.topic}, partition {first.partition}) "
-        f"is still open after its timeout of {duration(first.timeout_seconds)}. Consumers that read "
-        "committed records cannot get past it"
+        f"a Kafka transaction at offset {first.offset} (topic {first.topic}, partition {first.partition}) is "
+        f"still open after its timeout of {duration(first.timeout_seconds)}"
     )
+    explanation = ("Consumers that read committed records cannot get past it",)
     details = (Detail("also in", count(len(others), "other partition")),) if others else ()
     evidence = {
         "partitions": [
@@ -250,7 +250,13 @@ def finding_of(hanging: Collection[OverdueTransaction], servers: str) -> Finding
         ]
     }
     return Finding(
-        CODE, Severity.CRITICAL, cause, _step(hanging, servers), evidence=evidence, details=details
+        cause,
+        _step(hanging, servers),
+        explanation=explanation,
+        code=CODE,
+        severity=Severity.CRITICAL,
+        evidence=evidence,
+        details=details,
     )
 
 

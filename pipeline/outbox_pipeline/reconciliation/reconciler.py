@@ -24,7 +24,8 @@ from psycopg.types.json import Jsonb
 
 from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import Refused
-from outbox_connectors.shared.text.shell import Command, outboxctl, sentence
+from outbox_connectors.findings import NextStep, Problem
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation import doubt, kept_rows, stored_form
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, OutcomeGroup
@@ -62,16 +63,6 @@ KEEP_HISTORY: Final = sentence(
 _AUDIT: Final = sentence("use {} to verify delivery", outboxctl("audit"))
 
 
-@dataclass(frozen=True, slots=True)
-class Blocker:
-    """A reason why rows cannot be compared incrementally. It is reported as a fault if `repair` is set."""
-
-    cause: str
-    remedy: str
-    repair: tuple[Command, ...] = ()
-    denied: bool = False  # the role lacks a privilege
-
-
 class _SaveResult(Enum):
     STORED = auto()
     CONFLICT = auto()  # another process has stored a checkpoint first
@@ -97,32 +88,36 @@ class _Database:
 
 def blocker_of(
     state: ServerState, definition: Definition, shape: OutboxShape, rewrite: str = ""
-) -> Blocker | None:
+) -> Problem | None:
     """Return why rows cannot be compared incrementally, or None if they can. Pure.
 
     `rewrite` describes the cost of `outbox.add_position`, for a table without a position column.
     """
     table = definition.outbox.table
     if "" not in state.present:  # the outbox itself has no suffix
-        return Blocker(f"table {table} does not exist", f"run {outboxctl('plan')} to see what is missing")
+        return Problem(
+            f"table {table} does not exist", NextStep(f"run {outboxctl('plan')} to see what is missing")
+        )
     if state.standby:
         why = "the server is a standby and cannot see the primary's open transactions"
-        return Blocker(why, "connect to the primary")
+        return Problem(why, NextStep("connect to the primary"))
     if definition.has_kafka and not definition.kafka.client:
-        return Blocker(UNKNOWN_ADDRESS, GIVE_ADDRESS)
+        return Problem(UNKNOWN_ADDRESS, NextStep(GIVE_ADDRESS))
     if hidden := unreadable(state, definition):
         remedy = f"grant the role SELECT on {hidden}, and BYPASSRLS if that table has row-level security"
-        return Blocker(f"role {state.role} is not allowed to read table {hidden}", remedy, denied=True)
+        return Problem(
+            f"role {state.role} is not allowed to read table {hidden}", NextStep(remedy), lacks_privilege=True
+        )
 
     if "id" not in shape.columns:
-        return Blocker(f"table {table} has no event id column", "set outbox.columns.id")
+        return Problem(f"table {table} has no event id column", NextStep("set outbox.columns.id"))
     if state.cached_sequence:
         why = (
             f"sequence {state.cached_sequence} has a CACHE above 1, so positions may not follow the "
             "insertion order"
         )
         repair = psql(with_one_lock(f"ALTER SEQUENCE {state.cached_sequence} CACHE 1"), writes=True)
-        return Blocker(why, "set the sequence's CACHE to 1", (repair,))
+        return Problem(why, NextStep("set the sequence's CACHE to 1", (repair,)))
     if state.sequence is None:
         why = f"table {table} has no sequence-generated column that records the insertion order"
         remedy = f"set outbox.add_position: true and run {outboxctl('apply')}; {rewrite}"
@@ -133,11 +128,11 @@ def blocker_of(
                 f"make column {shape.columns['position']} NOT NULL, and fill it from a sequence that is "
                 "owned by the column and has INCREMENT 1, MINVALUE 1 and NO CYCLE"
             )
-        return Blocker(why, f"{remedy}. Until then, {_AUDIT}")
+        return Problem(why, NextStep(f"{remedy}. Until then, {_AUDIT}"))
 
     if state.last is None:
         why = f"role {state.role} is not allowed to read sequence {state.sequence}"
-        return Blocker(why, f"grant the role SELECT on {state.sequence}", denied=True)
+        return Problem(why, NextStep(f"grant the role SELECT on {state.sequence}"), lacks_privilege=True)
     return None
 
 
@@ -145,7 +140,7 @@ def with_limits(
     status: ReconciliationStatus,
     state: ServerState,
     definition: Definition,
-    blocker: Blocker | None,
+    blocker: Problem | None,
     *,
     relayed: bool,
 ) -> ReconciliationStatus:
@@ -159,8 +154,9 @@ def with_limits(
     promised = definition.outbox.rows is RowPolicy.KEPT and not definition.observed
 
     if blocker is not None:
-        status = replace(status, unavailable=blocker.cause, remedy=blocker.remedy, repair=blocker.repair)
-        if blocker.repair or (promised and blocker.denied):
+        step = blocker.next_step
+        status = replace(status, unavailable=blocker.cause, remedy=str(step.advice), repair=step.commands)
+        if step.commands or (promised and blocker.lacks_privilege):
             return replace(status, fault=f"delivery cannot be verified: {blocker.cause}")
     if state.rows_kept or "" not in state.present:
         return status
@@ -227,7 +223,7 @@ class Reconciler:
         self._checkpoint = Checkpoint()
         self._version: UUID | None = None  # of the stored checkpoint from which this one descends
         self._saved: dict[str, Any] = {}  # what was last stored, without its times
-        self._blocker: Blocker | None = None
+        self._blocker: Problem | None = None
         self._rewrite = ""  # what `outbox.add_position` would cost, if the table has no position
         self._table_usable = True
         self._idle_checked_at = -inf  # of time.monotonic
@@ -254,7 +250,7 @@ class Reconciler:
         time is up. While rows are waiting for a slot to advance, `send_heartbeat` is called once a second,
         because an idle slot advances only after a heartbeat.
 
-        If there is a `Blocker`, nothing is compared, and the status field `unavailable` gives the cause.
+        If there is a blocker, nothing is compared, and the status field `unavailable` gives the cause.
         """
         deadline = time.monotonic() + seconds
 
@@ -428,10 +424,10 @@ class Reconciler:
             self.close()
             raise postgres.failure(error) from error
 
-    def _follow_sequence(self, rows: Rows) -> Blocker | None:
+    def _follow_sequence(self, rows: Rows) -> Problem | None:
         """Restart the comparison if positions were reused.
 
-        Returns a Blocker if some rows have positions beyond the sequence's current value.
+        Returns a blocker if some rows have positions beyond the sequence's current value.
         """
         doubt.follow_sequence(self._checkpoint, rows)
         if not rows.is_ahead_of_sequence():
@@ -439,16 +435,18 @@ class Reconciler:
 
         why = f"some rows have positions beyond the current value of sequence {rows.state.sequence}"
         if not rows.state.always:  # writers may choose positions, so this can be how the table is used
-            return Blocker(
+            return Problem(
                 why,
-                "advance the sequence with setval, and stop assigning positions explicitly. Until then, "
-                f"{_AUDIT}",
+                NextStep(
+                    "advance the sequence with setval, and stop assigning positions explicitly. Until then, "
+                    f"{_AUDIT}"
+                ),
             )
 
         setval = sql.SQL("SELECT setval({0}, greatest(nextval({0}), {1}))")
         statement = setval.format(rows.state.sequence, rows.read_last_number()).as_string(None)
         remedy = "move the sequence past these rows. If a topic is compacted, recover missing events first"
-        return Blocker(why, remedy, (psql(statement, writes=True),))
+        return Problem(why, NextStep(remedy, (psql(statement, writes=True),)))
 
     def _connect(self) -> Rows:
         """Read the server's state, opening a new session if necessary.

@@ -63,7 +63,11 @@ def review(target: Target, config: Mapping[str, str]) -> Registration:
 
     step = NextStep(answers.USE_DIRECT_ADDRESS)
     pooled = Finding(
-        "pooled_address", Severity.CRITICAL, answers.POOLED_ADDRESS, step, kind=FindingKind.STOPS
+        answers.POOLED_ADDRESS,
+        step,
+        code="pooled_address",
+        severity=Severity.CRITICAL,
+        kind=FindingKind.STOPS,
     )
     objections = (*plan.objections, "connect through a pooler") if plan.changes else plan.objections
     return replace(plan, findings=(pooled, *plan.findings), objections=objections)
@@ -331,4 +335,4 @@ def _snapshot_advice(view: View, tables: Sequence[str], *, on_standby: bool) -> 
 
 
 def _note(code: str, cause: str, advice: str = "") -> Finding:
-    return Finding(code, Severity.OK, cause, NextStep(advice))
+    return Finding(cause, NextStep(advice), code=code, severity=Severity.OK)

@@ -151,7 +151,7 @@ def restart_failed(target: Target, plan: Registration, *, force: bool) -> Findin
             force=force or not has_position,
         )
     except Refused as error:
-        return Finding("not_restarted", Severity.OK, error.problem, NextStep(error.remedy))
+        return Finding(error.problem, NextStep(error.remedy), code="not_restarted", severity=Severity.OK)
 
     registration.await_restart(target.client, plan.name, registration.SETTLED_SECONDS)
     return None
@@ -197,7 +197,7 @@ def create(target: Target, plan: Registration, options: Sequence[str], state: st
     finding = None
     if needs_check and not can_check:
         cause = "could not check whether a deleted connector with the same name has left a stored offset"
-        finding = Finding("not_checked", Severity.OK, cause)
+        finding = Finding(cause, code="not_checked", severity=Severity.OK)
     if state == "RUNNING" and not (needs_check and can_check):
         client.put_config(plan.name, plan.config)
         return finding
@@ -216,17 +216,18 @@ def _judge_inherited_offset(target: Target, plan: Registration, options: Sequenc
     if doubt := _doubt_offset(target, plan):
         step = _start_afresh(target, plan, options)
         return Finding(
-            "inherited_offset",
-            Severity.CRITICAL,
-            f"{cause}. The new connector was not started, because {doubt}",
+            cause,
             step,
+            explanation=(f"The new connector was not started, because {doubt}",),
+            code="inherited_offset",
+            severity=Severity.CRITICAL,
         )
 
-    cause += (
-        ". The slot has retained all changes after that offset, so the connector resumes without a snapshot"
+    kept = (
+        "The slot has retained all changes after that offset, so the connector resumes without a snapshot",
     )
     if plan.config.get("snapshot.mode") in MODES_WITHOUT_SNAPSHOT or target.pipeline is not None:
-        return Finding("inherited_offset", Severity.OK, cause)
+        return Finding(cause, explanation=kept, code="inherited_offset", severity=Severity.OK)
 
     commands = (
         outboxctl("connectors stop {}", plan.name).with_options(options),
@@ -234,7 +235,7 @@ def _judge_inherited_offset(target: Target, plan: Registration, options: Sequenc
         outboxctl("connectors resume {}", plan.name).with_options(options),
     )
     step = NextStep("run this only if you want all rows to be sent again", commands)
-    return Finding("inherited_offset", Severity.WARNING, cause, step)
+    return Finding(cause, step, explanation=kept, code="inherited_offset", severity=Severity.WARNING)
 
 
 def explain_stopped(target: Target, plan: Registration, options: Sequence[str]) -> Finding:
@@ -243,21 +244,23 @@ def explain_stopped(target: Target, plan: Registration, options: Sequence[str]) 
     if has_offset and (doubt := _doubt_offset(target, plan)):
         cause = f"the connector is stopped and has a stored offset, but {doubt}"
         if doubt != _NOT_VERIFIED:
-            return Finding("left_stopped", Severity.CRITICAL, cause, _start_afresh(target, plan, options))
+            return Finding(
+                cause, _start_afresh(target, plan, options), code="left_stopped", severity=Severity.CRITICAL
+            )
 
         advice = (
             "run this on a machine that can reach the database. If the slot has retained the changes, run "
             f"{outboxctl('connectors resume')}. Otherwise, follow the instructions in the output"
         )
         show = outboxctl("connectors offsets show {}", plan.name).with_options(options)
-        return Finding("left_stopped", Severity.WARNING, cause, NextStep(advice, (show,)))
+        return Finding(cause, NextStep(advice, (show,)), code="left_stopped", severity=Severity.WARNING)
 
     resume = outboxctl("connectors resume {}", plan.name).with_options(options)
     return Finding(
-        "left_stopped",
-        Severity.WARNING,
         "the connector was already stopped, and remains stopped",
         NextStep(commands=(resume,)),
+        code="left_stopped",
+        severity=Severity.WARNING,
     )
 
 

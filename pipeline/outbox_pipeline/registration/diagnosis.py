@@ -47,10 +47,10 @@ def diagnose(
                 return finding
         ask = outboxctl("status").with_options((*options, "--connector", target.name))
         return Finding(
-            "not_checked",
-            Severity.OK,
             "the cause of the failure could not be determined",
             NextStep(commands=(ask,)),
+            code="not_checked",
+            severity=Severity.OK,
         )
 
     if status.state != "RUNNING" or wait_seconds < registration.SETTLED_SECONDS:
@@ -81,12 +81,13 @@ def _of_running_task(
     if view.creates_topics:
         return None
 
-    cause = "the connector has not written a record yet. If a topic is missing, the task will wait forever"
+    cause = "the connector has not written a record yet"
+    explanation = ("If a topic is missing, the task will wait forever",)
     advice = (
         "make sure that the connector's topics exist or that the brokers create them automatically. "
         f"Alternatively, {LET_CONNECT_CREATE}"
     )
-    return Finding("not_checked", Severity.OK, cause, NextStep(advice))
+    return Finding(cause, NextStep(advice), explanation=explanation, code="not_checked", severity=Severity.OK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,4 +106,10 @@ def find_uncreated_topics(facts: Facts) -> Finding | None:
     missing = slot_progress.uncreated_topics(facts, facts.missing_table_topics())
     if missing is None or facts.kafka is None or facts.kafka.may_create_topics:
         return None
-    return Finding("kafka_not_acking", Severity.WARNING, missing.cause, missing.next_step)
+    return Finding(
+        missing.summary,
+        missing.next_step,
+        explanation=missing.explanation,
+        code="kafka_not_acking",
+        severity=Severity.WARNING,
+    )

@@ -59,4 +59,4 @@ def check(conn: Connection, definition: Definition, *, only_current_role: bool =
             f"role {role} lacks privileges that the relay needs to notice lost events and to prune old rows"
         )
         step = NextStep(f"run this as the owner of {outbox.table}", (psql("; ".join(of_role), writes=True),))
-        yield Finding("relay_lacks_privileges", Severity.WARNING, cause, step)
+        yield Finding(cause, step, code="relay_lacks_privileges", severity=Severity.WARNING)

@@ -41,6 +41,7 @@ class ChangeKind(StrEnum):
     PARTITION_COUNT = "partition_count"  # of a topic
     CONNECTOR_STATE = "connector_state"
     PASSWORD = "password"
+    ROW_TRIGGER = "row_trigger"
     MISSING_COLUMN = "missing_column"
     MISSING_PARTITION = "missing_partition"
     PARTITION_PARAMETERS = "partition_parameters"  # the storage parameters of a new partition
@@ -84,6 +85,7 @@ class ObjectPlan:
     unreachable: bool = False  # blocked because the object could not be read
     guarded: bool = False  # blocked because a change would replace a working object that apply did not create
     optional: bool = False  # delivery does not depend on the object, so `apply` only warns if it is blocked
+    has_verdict: bool = False  # `status` reports the same fault, and also knows whether events were lost
     sql: tuple[sql.Composed, ...] = field(default=(), repr=False)
     # If only a missing privilege blocks the plan: the state that a role with that privilege would see.
     state_if_permitted: State | None = None

@@ -11,7 +11,7 @@ from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.formatting import duration, size
-from outbox_connectors.shared.text.shell import outboxctl
+from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED
 from outbox_pipeline.connect.identity import NOT_CHECKED
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
@@ -155,7 +155,7 @@ def verdict_of(facts: Facts) -> Verdict:
     present_state = None
     if findings[0].is_precaution and Effect.WRITES_MAY_FAIL not in declared()[findings[0].code].effect:
         present_state = next(finding for finding in findings if not finding.is_precaution)
-        details = (Detail(RIGHT_NOW, present_state.summary), *findings[0].details)
+        details = (Detail(RIGHT_NOW, present_state.headline), *findings[0].details)
         findings[0] = replace(findings[0], details=details)
 
     # `address` adds the pipeline's options to each command, and replaces commands that do not apply to it.
@@ -165,19 +165,15 @@ def verdict_of(facts: Facts) -> Verdict:
     )
     warnings, blind_spots = tuple(_warnings(facts)), tuple(_blind_spots(facts))
     is_untroubled = first.severity is Severity.OK or first.is_precaution
-    return Verdict(
-        key=first.code,
-        severity=first.severity,
-        cause=first.cause,
-        next_step=first.next_step,
-        evidence=first.evidence,
+    return Verdict.of(
+        first,
+        code=first.code,
+        restates=first.restates,
         findings=tuple(finding for finding in others if finding.code not in delivery.NO_FAULT),
         unreachable=unreachable,
         notes=(*warnings, *blind_spots, *_notes(facts)),
         seconds_left=facts.left,
         catch_up_seconds=facts.eta if first.code == "catching_up" else None,
-        details=first.details,
-        is_precaution=first.is_precaution,
         present_state=present_state,
         caveats=warnings + blind_spots if is_untroubled else warnings,
     )
@@ -191,7 +187,7 @@ def _with_prerequisite(step: NextStep, facts: Facts) -> NextStep:
     status = facts.sample.reconciliation
     if status is None or not status.before_recovery or RECOVER not in step.commands:
         return step
-    return replace(step, advice=f"first {status.before_recovery}. Then {step.advice}")
+    return replace(step, advice=sentence("first {}. Then {}", status.before_recovery, step.advice))
 
 
 def _without_repeated_details(findings: list[Finding]) -> Iterator[Finding]:
@@ -204,8 +200,15 @@ def _without_repeated_details(findings: list[Finding]) -> Iterator[Finding]:
 
 def _in_order(facts: Facts) -> Finding:
     if facts.read_elsewhere:
-        cause = "this server is a standby with a usable copy of the slot; delivery is not checked here"
-        return Finding("unverified", Severity.OK, cause, NextStep("watch the primary"))
+        cause = "this server is a standby with a usable copy of the slot"
+        explanation = ("delivery is not checked here",)
+        return Finding(
+            cause,
+            NextStep("watch the primary"),
+            explanation=explanation,
+            code="unverified",
+            severity=Severity.OK,
+        )
     if facts.names.capture is not Capture.OUTBOX:
         return tables.in_order(facts)
 
@@ -302,15 +305,17 @@ def without_connect(of_slot: Assessment, outage: UnreachableSource, *, is_its_sl
     cause = "Kafka Connect cannot be reached"
     if facts.slot is not None:
         cause += f", and slot {facts.slot.name} {state}"
-    if not is_its_slot:
-        cause += ". This is the slot most at risk, but it may belong to another connector"
+    doubt = "" if is_its_slot else "This is the slot most at risk, but it may belong to another connector"
 
     explained = {"connector_down", *delivery.NO_FAULT}
     verdict = replace(
         verdict,
-        key="connect_unreachable",
+        code="connect_unreachable",
+        restates=(),
         severity=verdict.severity.at_least(Severity.WARNING),
-        cause=cause,
+        summary=cause,
+        reason="",
+        explanation=(doubt,),
         next_step=NextStep(outage.remedy or "start the Connect worker"),
         evidence={"slot_is_known": is_its_slot},
         details=(*figures.wal_figures(facts), Detail("error", outage.reason)),
@@ -337,7 +342,7 @@ def combine(answers: Sequence[Assessment]) -> Assessment:
     if len(answers) == 1:
         return answers[0]
 
-    ranked = sorted(answers, key=lambda answer: _urgency(answer.verdict.finding))
+    ranked = sorted(answers, key=lambda answer: _urgency(answer.verdict))
     verdicts = tuple(answer.verdict for answer in answers)
     first, *others = chain.from_iterable(answer.verdict.all_findings for answer in ranked)
 
@@ -357,7 +362,7 @@ def combine(answers: Sequence[Assessment]) -> Assessment:
 
     verdict = replace(
         ranked[0].verdict,
-        cause=by_code.pop(first.code).cause,
+        summary=by_code.pop(first.code).summary,
         findings=tuple(by_code.values()),
         unreachable=tuple(unreachable.values()),
         notes=tuple(dict.fromkeys(notes)),
@@ -375,7 +380,7 @@ def _urgency(finding: Finding) -> tuple[int, bool, int]:
 
 
 def _with_shard_numbers(finding: Finding, verdicts: Sequence[Verdict]) -> Finding:
-    """Prefix the cause with the numbers of the affected shards, unless all shards are affected."""
+    """Prefix the summary with the numbers of the affected shards, unless all shards are affected."""
     numbers = []
     for shard_number, verdict in enumerate(verdicts, 1):
         if any(other.code == finding.code for other in verdict.all_findings):
@@ -384,7 +389,7 @@ def _with_shard_numbers(finding: Finding, verdicts: Sequence[Verdict]) -> Findin
         return finding
 
     noun = "shard" if len(numbers) == 1 else "shards"
-    return replace(finding, cause=f"{noun} {', '.join(numbers)} of {len(verdicts)}: {finding.cause}")
+    return finding.introduced(f"{noun} {', '.join(numbers)} of {len(verdicts)}: ")
 
 
 @dataclass(frozen=True, slots=True)

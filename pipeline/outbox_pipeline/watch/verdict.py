@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
-from outbox_connectors.findings import Detail, Finding, NextStep, Severity
+from outbox_connectors.findings import Finding
 
 BRIEF_SECONDS = 60.0  # a shorter measurement may have hit or missed a single burst of WAL
 
@@ -58,40 +57,25 @@ class UnreachableSource:
     refused: bool = False  # True: it rejected us, or it is another service; False: it did not answer
 
 
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    """The overall diagnosis of a pipeline, based on its most important finding."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Verdict(Finding):
+    """The overall diagnosis of a pipeline: its most important finding, and what else is known."""
 
-    key: str
-    severity: Severity
-    cause: str
-    next_step: NextStep
-    evidence: Mapping[str, object]
     findings: tuple[Finding, ...]  # outranked by the verdict, most important first
     unreachable: tuple[UnreachableSource, ...]
     notes: tuple[str, ...]  # breaks in the history (restart, failover, recreated slot), missing rights
     seconds_left: SecondsLeft | None
     catch_up_seconds: float | None
     shards: tuple[Verdict, ...] = ()  # of each shard, if there are several
-    details: tuple[Detail, ...] = ()
-    is_precaution: bool = False
     present_state: Finding | None = None  # of a precaution: what the verdict would be without precautions
     caveats: tuple[str, ...] = ()  # the notes that are relevant to this verdict and are shown with it
 
     @property
-    def finding(self) -> Finding:
-        """The main finding, on which the verdict is based."""
-        return Finding(
-            self.key,
-            self.severity,
-            self.cause,
-            self.next_step,
-            evidence=self.evidence,
-            details=self.details,
-            is_precaution=self.is_precaution,
-        )
+    def key(self) -> str:
+        """The key of its `VerdictKind`."""
+        return self.code
 
     @property
     def all_findings(self) -> tuple[Finding, ...]:
         """All findings, starting with the main finding."""
-        return (self.finding, *self.findings)
+        return (Finding.of(self, code=self.code, restates=self.restates), *self.findings)

@@ -13,7 +13,7 @@ from fixtures.existing_outbox import ExistingOutbox, tables_connector
 from fixtures.pooler import pgbouncer
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
-from outbox_pipeline.watch.rules.task_failures import FailureCause
+from outbox_pipeline.watch.rules.failure_causes import FailureCause
 from support.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -63,5 +63,5 @@ def test_audit_warning_explains_why_a_recorded_loss_is_still_open(capsys: pytest
     lost, diverged = capsys.readouterr().err.splitlines()
     assert lost.endswith("still open because the audit checked only part of the outbox")
     assert diverged.endswith("needs to be repaired. Run outboxctl recover")
-    assert described(gaps).startswith("slot s was lost (seen 1970-01-01 00:01:00 UTC): ")
-    assert described(gaps).endswith("; and 1 more such gap")
+    assert described(gaps).cause.startswith("slot s was lost (seen 1970-01-01 00:01:00 UTC): ")
+    assert described(gaps).cause.endswith("; and 1 more such gap")

@@ -65,6 +65,7 @@ HEALTHY = PathState(slot=SLOT, connect_problem="", connector=RUNNING, topic_exis
 def test_canary_failure_reports_the_first_broken_pipeline_stage(
     seen: PathState, problem: str, remedy: str
 ) -> None:
-    said, advice = explain_failure(seen, DEFINITION, POSITION)
+    found = explain_failure(seen, DEFINITION, POSITION)
+    said, advice = found.cause, str(found.next_step)
     assert problem in said.replace(DEFINITION.connect.connector, "shop-outbox")
     assert remedy in advice

@@ -15,7 +15,9 @@ from outbox_pipeline.cli import about, status
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.registration.diagnosis import is_advice
 
-NOTE, WARNING, CRITICAL = (Finding("no_such_table", severity, "a cause") for severity in Severity)
+NOTE, WARNING, CRITICAL = (
+    Finding("a cause", code="no_such_table", severity=severity) for severity in Severity
+)
 
 
 @pytest.mark.parametrize(

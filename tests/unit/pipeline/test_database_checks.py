@@ -173,7 +173,7 @@ def test_a_keyless_table_without_updates_or_deletes_is_a_low_priority_warning() 
     assert (answer.key, outranked(answer)) == ("group_stopped", {"database_problem"})
 
     answer = verdict(watched(replace(source, privileges=CANNOT_REPLICATE)))
-    assert (answer.severity, "REPLICATION" in answer.finding.summary) == (Severity.CRITICAL, True)
+    assert (answer.severity, "REPLICATION" in answer.headline) == (Severity.CRITICAL, True)
 
 
 def partition(number: int, **changes: Any) -> SourceTable:
@@ -184,7 +184,7 @@ def partition(number: int, **changes: Any) -> SourceTable:
 def test_keyless_table_warning_lists_the_newest_table_first() -> None:
     older = [replace(KEYLESS, oid=oid, name=f"public.a{oid}", root=f"public.a{oid}") for oid in range(3, 9)]
     source = database(*older, replace(KEYLESS, oid=50), *map(partition, range(30)), ORDERS, slot=SLOT)
-    finding = verdict(watched(source)).finding
+    finding = verdict(watched(source))
     assert "public.tags" in finding.summary
     assert finding.cause.endswith("public.a3, partitions of public.log")
 
@@ -224,7 +224,7 @@ def test_a_missing_heartbeat_table_is_reported_as_the_cause_of_a_stopped_connect
     finding = check(database(slot=UNUSED_SLOT, privileges=privileges), LIVE).missing_heartbeat_table
 
     answer = verdict(with_postgres(down(TABLES), missing_heartbeat_table=finding))
-    assert (answer.key, "needs table beat" in answer.finding.summary) == ("connector_down", True)
+    assert (answer.key, "needs table beat" in answer.headline) == ("connector_down", True)
 
 
 def test_a_healthy_status_mentions_the_database_checks_that_could_not_run() -> None:

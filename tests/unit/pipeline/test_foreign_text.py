@@ -43,7 +43,7 @@ ANSWER = Assessment(
     FACTS,
     replace(
         verdict_of(FACTS),
-        cause=HOSTILE,
+        summary=HOSTILE,
         next_step=NextStep(HOSTILE, (shell.Command((HOSTILE,)),)),
         notes=(HOSTILE,),
     ),

@@ -132,8 +132,8 @@ def test_advice_for_exhausted_slots_lists_the_inactive_ones_first() -> None:
     ]
     live = replace(live_server(max_replication_slots="2"), slots=slots)
     (wrong,) = server.wrong_settings(live, plugin="pgoutput", new_slots=1, new_senders=0)
-    assert str(wrong.next_step.advice).startswith("these slots are inactive: left_over. ")
-    assert "-c 'SELECT * FROM pg_replication_slots" in wrong.next_step.command_line
+    assert str(wrong.problem.next_step.advice).startswith("these slots are inactive: left_over. ")
+    assert "-c 'SELECT * FROM pg_replication_slots" in wrong.problem.next_step.command_line
 
 
 def test_plan_requires_no_free_slot_or_wal_sender_for_an_existing_pipeline() -> None:

@@ -179,7 +179,7 @@ def test_an_undelivered_test_event_is_blamed_on_the_slot_or_offset_only_if_it_is
     state = canary.PathState(seen.slot, "", running, True, WAL, seen.config, seen.offset, seen.diverged)
     said = canary.explain_failure(state, DEFINITION, WAL - 8)
     critical = found.severity is Severity.CRITICAL
-    assert (said == (found.cause, str(found.next_step))) is critical
+    assert (said == found) is critical
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)

@@ -43,7 +43,7 @@ def test_on_azure_the_disk_is_watched_instead_of_the_limit() -> None:
     ]
     found = verdict(*filling)
     assert found.severity == "critical"
-    assert "until the disk is full" in found.finding.one_line
+    assert "until the disk is full" in found.one_line
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,8 @@ from outbox_pipeline.connect.answers import ConnectorStatus, TaskStatus, excepti
 from outbox_pipeline.servers.plan import APPLY
 from outbox_pipeline.servers.postgres.positions import RECOVER
 from outbox_pipeline.servers.postgres.shell_commands import psql
-from outbox_pipeline.watch.rules.task_failures import RESTART, FailureCause, FailureContext, cause_of, explain
+from outbox_pipeline.watch.rules.failure_causes import FailureCause, cause_of
+from outbox_pipeline.watch.rules.task_failures import RESTART, FailureContext, explain
 from outbox_pipeline.watch.sources.sample import WatchedNames
 
 TRACES = Path(__file__).with_name("task_traces")
@@ -72,7 +73,7 @@ def test_every_connector_stack_trace_fixture_has_an_expected_diagnosis() -> None
 def test_real_task_stack_traces_get_the_right_cause_and_fix(name: str) -> None:
     cause, step = SEEN[name]
     found = explain(trace_of(name), CONTEXT)
-    assert (found.cause, found.next_step.commands) == (cause, (step,) if step else ()), found
+    assert (found.evidence["failure"], found.next_step.commands) == (cause, (step,) if step else ()), found
 
 
 def test_advice_for_a_wrong_connector_password_explains_which_one_to_change() -> None:
@@ -91,7 +92,7 @@ def test_fix_for_a_wrong_connector_password_explains_the_prompt_if_outbox_yaml_i
 
 def test_a_task_failure_over_a_missing_column_is_traced_to_the_publication() -> None:
     found = explain(trace_of("columns"), FailureContext(NAMES, column_list=True))
-    assert found.meaning.startswith("publication shop_outbox has a column list that omits columns")
+    assert found.summary.startswith("publication shop_outbox has a column list that omits columns")
     repair, then = found.next_step.command_lines
     assert re.search("shop_outbox DROP TABLE public.outbox; .* shop_outbox ADD TABLE public.outbox;", repair)
     assert then == str(RECOVER)
@@ -247,7 +248,7 @@ def test_suggested_acl_covers_the_pipeline_topics_when_the_error_lists_none() ->
     said = "org.apache.kafka.common.errors.TopicAuthorizationException: Topic authorization failed."
     names = replace(NAMES, topics=("shop.event.order", "shop.event.invoice"))
     found = explain([said], FailureContext(names))
-    assert found.meaning.endswith("one of the topics shop.event.order, shop.event.invoice")
+    assert found.summary.endswith("one of the topics shop.event.order, shop.event.invoice")
     assert "--topic shop.event.order --topic shop.event.invoice && " in str(found.next_step)
 
 

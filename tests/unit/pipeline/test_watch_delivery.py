@@ -10,6 +10,7 @@ import pytest
 
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.findings import Severity
+from outbox_connectors.shared.text.shell import command
 from outbox_pipeline.reconciliation import Outcome, OutcomeCount, ReasonCode
 from outbox_pipeline.reconciliation.status import Awaited
 from outbox_pipeline.watch.assessment import Assessor
@@ -101,7 +102,7 @@ def test_healthy_status_states_how_far_delivery_has_been_verified(
 ) -> None:
     answer = verdict(with_reconciliation(sample, compared_until=NOW - 4, **changes))
     assert answer.key == "healthy"
-    assert answer.finding.one_line.startswith(words)
+    assert answer.one_line.startswith(words)
 
 
 def test_status_shows_the_heartbeat_latency() -> None:
@@ -155,7 +156,10 @@ def test_events_that_cannot_be_verified_in_kafka_cause_a_warning(
         with_reconciliation(sample, unknown=7, groups=groups, unknown_scope="unknown-7-0123abcd")
     )
     assert (answer.key, answer.severity) == ("events_unknown", Severity.WARNING)
-    assert answer.cause == f"could not verify that 7 events reached topic {TOPIC}: {groups[0].why}"
+    assert (answer.summary, answer.reason) == (
+        f"could not verify that 7 events reached topic {TOPIC}",
+        groups[0].why,
+    )
     assert step in answer.next_step.command_line
 
 
@@ -182,7 +186,7 @@ def test_a_broken_publication_is_recorded_as_data_loss_if_rows_could_be_deleted(
 def test_fix_for_missing_events_repairs_a_rewound_outbox_sequence_before_running_recover() -> None:
     groups = (OutcomeCount(Outcome.MISSING, TOPIC, ReasonCode.NONE, NOW, 3),)
     stopped = with_reconciliation(
-        HEALTHY, missing=3, groups=groups, unavailable="set back", repair=("psql -c x",)
+        HEALTHY, missing=3, groups=groups, unavailable="set back", repair=(command("psql -c x"),)
     )
     assert verdict(stopped).next_step.command_lines == ("psql -c x", "outboxctl recover")
 

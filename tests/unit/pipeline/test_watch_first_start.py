@@ -101,7 +101,7 @@ def test_disk_full_forecast_states_how_much_history_it_is_based_on() -> None:
     quiet = later(stopped, 3 * 3600, wal=10 * MIB)
     busy = verdict(stopped, quiet, later(quiet, 90, wal=90 * MIB))
     assert "from the last 1 min 30 s of history" in dict(busy.details)["time left"]
-    assert "from 1 min 30 s of history" in verdict(quiet, later(quiet, 90, wal=90 * MIB)).finding.one_line
+    assert "from 1 min 30 s of history" in verdict(quiet, later(quiet, 90, wal=90 * MIB)).one_line
 
 
 def test_suggested_heartbeat_table_is_owned_by_the_connector_user_that_must_publish_it() -> None:

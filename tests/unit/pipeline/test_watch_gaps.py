@@ -55,7 +55,9 @@ TABLES = replace(
     names=replace(NAMES, table="", target=CommandTarget(("--connector", "shop"), capture=Capture.TABLES)),
     reconciliation=None,
 )
-NOT_PUBLISHED = Finding("not_published", Severity.CRITICAL, "the publication lacks public.orders")
+NOT_PUBLISHED = Finding(
+    "the publication lacks public.orders", code="not_published", severity=Severity.CRITICAL
+)
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from outbox_connectors.findings import Detail, Finding, NextStep, Severity
+from outbox_connectors.findings import Detail, Finding, NextStep, Problem, Severity
 from outbox_pipeline.cli import output, status
 from outbox_pipeline.watch.assessment import VerdictChange
 from outbox_pipeline.watch.output import document, layout, stages, view
@@ -70,32 +70,33 @@ def test_status_prints_the_cause_then_the_details_then_the_fix(
 @pytest.mark.parametrize("key", declared())
 def test_all_watch_output_formats_include_every_detail_of_a_problem(key: str) -> None:
     answer = answer_after(SAMPLES[key])
-    finding = answer.verdict.finding
+    finding = answer.verdict
     log = "\n".join(view.log_lines(VerdictChange(NOW, answer.verdict)))
     cause = document.status(answer.facts, answer.verdict)["cause"]
     for shown in (log, unescape(fragment_of(answer)), cause):
-        assert finding.summary in shown
+        assert finding.headline in shown
         assert all(text in shown for _, text in finding.labelled())
 
 
-@pytest.mark.parametrize(
-    ("cause", "summary"),
-    [
-        ("it is gone; nothing arrives. So it waits", "it is gone"),
-        ('it has "a; b" (not c; nor d). So it waits', 'it has "a; b" (not c; nor d)'),
-        (f"{'long ' * 10}name: {'reason ' * 20}", f"{'long ' * 10}name"),
-        (f"shard 1 of 2: {'x' * 150}", f"shard 1 of 2: {'x' * 150}"),
-    ],
-)
-def test_finding_summary_is_the_first_sentence_of_its_cause(cause: str, summary: str) -> None:
-    assert Finding("code", Severity.WARNING, cause).summary == summary
+def test_a_reason_joins_the_headline_only_if_there_is_room_for_it() -> None:
+    short, long = Problem("it has failed", reason="a; b"), Problem("it has failed", reason="a" * 140)
+    assert (short.headline, short.labelled()) == ("it has failed: a; b", [])
+    assert (long.headline, long.labelled()) == ("it has failed", [("detail", long.reason)])
+    assert long.cause == f"it has failed: {long.reason}"
+
+
+def test_a_name_with_punctuation_stays_whole_in_the_summary() -> None:
+    problem = Problem("slot a; b. C is gone", explanation=("nothing arrives", "", "So it waits"))
+    assert problem.summary == "slot a; b. C is gone"
+    assert problem.cause == "slot a; b. C is gone; nothing arrives. So it waits"
+    assert problem.labelled() == [("detail", "nothing arrives"), ("", "So it waits")]
 
 
 @pytest.mark.parametrize("key", declared())
 def test_periodic_log_line_includes_the_cause_of_a_problem(key: str) -> None:
     answer = answer_after(SAMPLES[key])
     if answer.verdict.severity is not Severity.OK:
-        assert f"{key}: {answer.verdict.finding.summary}" in view.status_line(answer)
+        assert f"{key}: {answer.verdict.headline}" in view.status_line(answer)
 
 
 def test_status_prints_a_fix_shared_by_several_pipelines_only_once() -> None:
@@ -111,7 +112,9 @@ def test_advice_for_a_consumer_group_without_members_does_not_call_it_stuck() ->
 
 def test_a_long_error_is_printed_in_full_after_the_suggested_fix() -> None:
     error = Detail("error", "word " * 200 + "\x1b[2J")
-    failed = Finding("task_failed", Severity.CRITICAL, "it has failed", NextStep("look"), details=(error,))
+    failed = Finding(
+        "it has failed", NextStep("look"), code="task_failed", severity=Severity.CRITICAL, details=(error,)
+    )
     lines = layout.finding_lines(failed, COLUMNS)
     assert labels_of(lines)["do"] <= 10
     assert "".join(lines).count("word") == 200
@@ -219,7 +222,7 @@ def test_status_does_not_forecast_hours_or_days_from_two_seconds_of_wal_growth(
 ) -> None:
     answer = answer_after([start, later(start, 2, wal=written)])
     assert dict(answer.verdict.details)["growth"].endswith("/s (measured over only 2 s)")
-    shown = [answer.verdict.finding.one_line, *stages.lines(answer.facts), fragment_of(answer)]
+    shown = [answer.verdict.one_line, *stages.lines(answer.facts), fragment_of(answer)]
     assert not re.search(r"\bdays?\b|an hour|in sight", " ".join(shown))
 
 

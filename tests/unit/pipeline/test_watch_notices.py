@@ -94,7 +94,7 @@ def test_critical_notifications_are_sent_sooner_when_little_time_is_left() -> No
 
 
 def test_switching_between_healthy_and_idle_sends_no_notification() -> None:
-    idle = replace(FINE, key="idle")
+    idle = replace(FINE, code="idle")
     assert told(*((20.0 * n, idle if n % 2 else FINE) for n in range(20))) == []
 
 

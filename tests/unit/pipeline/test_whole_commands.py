@@ -35,7 +35,7 @@ FACTS = facts_of(history_of([HEALTHY]), HEALTHY, Thresholds())
 def answer(command: shell.Command, cause: str = "it has failed") -> Assessment:
     step = NextStep("repair it", (command,))
     return Assessment(
-        FACTS, replace(verdict_of(FACTS), cause=cause, next_step=step, severity=Severity.WARNING)
+        FACTS, replace(verdict_of(FACTS), summary=cause, next_step=step, severity=Severity.WARNING)
     )
 
 
@@ -72,8 +72,8 @@ def on_screen(command: shell.Command) -> None:
 
 
 OUTPUTS: dict[str, Callable[[shell.Command], None]] = {
-    "validate": lambda command: show(connectors_register._finding_lines(answer(command).verdict.finding)),
-    "status": lambda command: show(status.finding_lines(answer(command).verdict.finding)),
+    "validate": lambda command: show(connectors_register._finding_lines(answer(command).verdict)),
+    "status": lambda command: show(status.finding_lines(answer(command).verdict)),
     "error": lambda command: show(output.failure(Refused("x" * 20_000, remedy=f"run {command}")).notes),
     "choice": lambda command: show(output.failure(Refused("no", choices=[f"run `{command}`"])).notes),
     "warning": lambda command: output.print_warning(f"it has failed; {NextStep('repair it', (command,))}"),

@@ -116,12 +116,19 @@ class KafkaDestination(Destination):
             name for name, spec in specs.items() if "compact" in spec.config.get("cleanup.policy", "")
         ]
         if compacted:
-            cause = (
-                f"compaction is enabled for {some_of(compacted)}. A frozen worker or broker can resend an "
-                "older value after a newer one, and a compacted topic then keeps the older value"
+            cause = f"compaction is enabled for {some_of(compacted)}"
+            explanation = (
+                "A frozen worker or broker can resend an older value after a newer one, and a compacted "
+                "topic then keeps the older value",
             )
             advice = "compare a version number in the payload when reading, or use cleanup.policy=delete"
-            yield Finding("relay_compacted_topic", Severity.WARNING, cause, NextStep(advice))
+            yield Finding(
+                cause,
+                NextStep(advice),
+                explanation=explanation,
+                code="relay_compacted_topic",
+                severity=Severity.WARNING,
+            )
 
     @snapshots.repeated_after_rewrite
     def count_published(self, conn: Connection) -> int:

@@ -344,12 +344,17 @@ def replica_findings(cluster: ClusterTopics) -> Iterator[Finding]:
         ),
     ):
         if single := [topic for topic in states if topic.replication_factor == 1]:
-            cause = (
-                f"Kafka has {cluster.brokers} brokers, but only one replica of {_listed(single)}: "
-                f"a broker failure would stop the pipeline, and a disk failure would destroy {content}"
-            )
+            cause = f"Kafka has {cluster.brokers} brokers, but only one replica of {_listed(single)}"
+            reason = f"a broker failure would stop the pipeline, and a disk failure would destroy {content}"
             step = f"{_ADD_REPLICAS}, and set {setting} to {min(cluster.brokers, USUAL_REPLICAS)}"
-            yield Finding(code, Severity.WARNING, cause, NextStep(step), _SOURCE)
+            yield Finding(
+                cause,
+                NextStep(step),
+                reason=reason,
+                code=code,
+                severity=Severity.WARNING,
+                source=_SOURCE,
+            )
     yield from _insync_findings((*cluster.of_pipeline, *cluster.of_connect, *cluster.of_kafka))
 
 
@@ -366,7 +371,9 @@ def _insync_findings(states: Sequence[TopicState]) -> Iterator[Finding]:
     )
     if any(topic.replication_factor == 2 for topic in strict):  # a lower value would risk acknowledged events
         step = f"{_ADD_REPLICAS} until there are three, and set min.insync.replicas=2"
-    yield Finding("min_insync_all_replicas", Severity.WARNING, cause, NextStep(step), _SOURCE)
+    yield Finding(
+        cause, NextStep(step), code="min_insync_all_replicas", severity=Severity.WARNING, source=_SOURCE
+    )
 
 
 def _listed(states: Sequence[TopicState]) -> str:

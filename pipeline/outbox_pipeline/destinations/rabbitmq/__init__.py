@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from outbox_connectors.definition import Definition, RabbitMQ
 from outbox_connectors.errors import UsageError
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import Finding, NextStep, Problem, Severity
 from outbox_connectors.record import OutboxEvent
 from outbox_connectors.shared.clients.local_host import is_local
 from outbox_connectors.shared.text.shell import Sentence, outboxctl, sentence
@@ -91,7 +91,9 @@ class RabbitMQDestination(Destination):
             "check the relay's log for a full queue (nack) or other errors; if there are none, add a worker"
         )
         parts = (("exchange", self._broker.exchange),)
-        return DestinationNames(RabbitMQ.name, (RabbitMQ.name,), "queue", parts, (behind, NextStep(step)))
+        return DestinationNames(
+            RabbitMQ.name, (RabbitMQ.name,), "queue", parts, Problem(behind, NextStep(step))
+        )
 
     def read_risks(self) -> Iterator[Finding]:
         broker, management = self._broker, urlsplit(self._broker.management_url)
@@ -102,7 +104,10 @@ class RabbitMQDestination(Destination):
             if plain and not is_local(host):
                 cause = f"with relay.{key}, the password is sent to {host} without encryption"
                 yield Finding(
-                    "no_tls", Severity.WARNING, cause, NextStep(f"write {scheme}:// in relay.{key}")
+                    cause,
+                    NextStep(f"write {scheme}:// in relay.{key}"),
+                    code="no_tls",
+                    severity=Severity.WARNING,
                 )
 
     def source(self) -> DestinationSource:

@@ -132,13 +132,13 @@ _DECLARE: Final = NextStep(
     "first stop any running relay; bind the queues before you start it again", (APPLY,)
 )
 _ALARM: Final = Finding(
-    "rabbitmq_blocked",
-    Severity.WARNING,
     "a memory or disk alarm of RabbitMQ blocks all publishers",
     NextStep(
         "free up memory or disk space; the relay resumes once the alarm clears",
         (command("rabbitmq-diagnostics alarms"),),
     ),
+    code="rabbitmq_blocked",
+    severity=Severity.WARNING,
 )
 
 
@@ -380,7 +380,9 @@ class RabbitMQSource:
             step = (
                 _DECLARE if isinstance(error, ExchangeMissing) and broker.declare else NextStep(error.remedy)
             )
-            fault = Finding("exchange_unwritable", Severity.WARNING, f"{error.where}: {error.problem}", step)
+            fault = Finding(
+                f"{error.where}: {error.problem}", step, code="exchange_unwritable", severity=Severity.WARNING
+            )
             return sample_of(broker.exchange, "unwritable", [fault])
         faults = [_ALARM] if state == "blocked" else []
         if not broker.management_url:
@@ -443,10 +445,10 @@ def _unbound(broker: RabbitMQ, queues: Sequence[BoundQueue]) -> Iterator[Finding
     """Report a queue in `relay.queues` that is not bound. Publishing can succeed through other queues."""
     if unbound := sorted(set(broker.queues) - {one.name for one in queues}):
         yield Finding(
-            "events_unroutable",
-            Severity.CRITICAL,
             f"queue {unbound[0]} is not bound to exchange {broker.exchange}: it is not receiving new events",
             NextStep("bind the queue, or remove it from relay.queues"),
+            code="events_unroutable",
+            severity=Severity.CRITICAL,
             evidence={"unbound": unbound},
         )
 

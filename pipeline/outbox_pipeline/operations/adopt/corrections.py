@@ -27,7 +27,7 @@ from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.connector.versions import HAS_NO_DATA_MODE, PROVISIONING
 from outbox_connectors.definition import HEARTBEAT_ROUTER, Definition, Encoding
 from outbox_connectors.errors import Refused
-from outbox_connectors.findings import Finding, FindingKind
+from outbox_connectors.findings import Finding, FindingKind, Problem
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_connectors.value_types import TOPIC_PLACEHOLDER
@@ -37,7 +37,7 @@ from outbox_pipeline.servers.postgres.auxiliary_tables import SUFFIXES
 _DELEGATE: Final = "value.converter.delegate.converter.type"
 _PREDICATE: Final = "isNoHeartbeat"
 _NOW_STOPS: Final = (
-    "; after the change, a failing row stops the task, so first check the worker's log for such rows"
+    "after the change, a failing row stops the task, so first check the worker's log for such rows"
 )
 # Maps the code of each event-loss finding to the property values that fix it.
 _SAFE_VALUES: Final[Mapping[str, Mapping[str, str]]] = {
@@ -55,7 +55,7 @@ class Correction:
     """A cause of event loss, and the connector properties that fix it."""
 
     code: str
-    cause: str
+    problem: Problem
     properties: Mapping[str, str]
 
 
@@ -77,14 +77,22 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
     """
     found = [
         Correction(
-            one.code, one.cause + _NOW_STOPS * has_trait(one, Trait.DROPS_ROWS), _SAFE_VALUES[one.code]
+            one.code,
+            Problem(
+                one.summary,
+                reason=one.reason,
+                explanation=(*one.explanation, _NOW_STOPS if has_trait(one, Trait.DROPS_ROWS) else ""),
+            ),
+            _SAFE_VALUES[one.code],
         )
         for one in findings(survey, survey.connector.config)
         if one.kind is FindingKind.LOSES_EVENTS and one.code in _SAFE_VALUES
     ]
     if survey.connector.view.get("snapshot.mode") == "always":
-        cause = "snapshot.mode=always publishes every row again at each start, including restarts by apply"
-        found.append(Correction("snapshot_mode", cause, _SAFE_VALUES["snapshot_mode"]))
+        problem = Problem(
+            "snapshot.mode=always publishes every row again at each start, including restarts by apply"
+        )
+        found.append(Correction("snapshot_mode", problem, _SAFE_VALUES["snapshot_mode"]))
     harmful = set(_harmful(survey, definition))
     found = [one for one in found if one.code not in harmful]
     return [
@@ -208,13 +216,15 @@ def _other_tables(survey: Survey, definition: Definition) -> Iterator[Correction
 
     naming = replace(table_topics(view.config), routes=())
     topics = [topic for topic in map(naming.topic_of, tables) if topic]
-    cause = (
-        f"EventRouter has no predicate, so a row of {some_of(tables)} fails the task; after this change, "
-        f"such rows go to {some_of(topics)}, which must exist or be created on demand"
+    problem = Problem(
+        f"EventRouter has no predicate, so a row of {some_of(tables)} fails the task",
+        explanation=(
+            f"after this change, such rows go to {some_of(topics)}, which must exist or be created on demand",
+        ),
     )
     if not why_no_heartbeat_table(survey, definition):  # a transformation takes only one predicate
         topics.append(definition.heartbeat_table_topic)
-    yield Correction("no_predicate", cause, _bypassing_router(view, topics))
+    yield Correction("no_predicate", problem, _bypassing_router(view, topics))
 
 
 def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correction]:
@@ -224,20 +234,25 @@ def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correct
     properties, moving = _capturing_heartbeats(config, definition), _moving_heartbeats(config, definition)
     if not properties:
         if moving:
-            cause = f"subscribers to a pattern of the event topics also get {definition.heartbeat_topic}"
-            yield Correction("heartbeats_among_events", cause, moving)
+            problem = Problem(
+                f"subscribers to a pattern of the event topics also get {definition.heartbeat_topic}"
+            )
+            yield Correction("heartbeats_among_events", problem, moving)
         return
 
     properties |= moving
     if has_own_heartbeat(survey):
-        cause = "delivery cannot be verified; after this change, a canary event verifies it"
-        yield Correction("no_canary", cause, properties)
+        problem = Problem(
+            "delivery cannot be verified", explanation=("after this change, a canary event verifies it",)
+        )
+        yield Correction("no_canary", problem, properties)
         return
-    cause = (
-        "the slot does not advance while the outbox is idle, so WAL grows until the slot is lost or the disk "
-        f"is full; after this change, {outboxctl('watch')} sends heartbeats that advance the slot"
+    problem = Problem(
+        "the slot does not advance while the outbox is idle, so WAL grows until the slot is lost or the "
+        "disk is full",
+        explanation=(f"after this change, {outboxctl('watch')} sends heartbeats that advance the slot",),
     )
-    yield Correction("no_heartbeat", cause, properties)
+    yield Correction("no_heartbeat", problem, properties)
 
 
 def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
@@ -248,8 +263,11 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
     # been reset.
     unused = survey.used_topics and f"{definition.connect.topic_prefix}.message" not in survey.used_topics
     if supported and unused and not filtered:
-        cause = "any role can write a logical message that blocks the connector; the slot may then be lost"
-        yield Correction("foreign_messages", cause, {EXCLUDED: profile.ALL_PREFIXES})
+        problem = Problem(
+            "any role can write a logical message that blocks the connector",
+            explanation=("the slot may then be lost",),
+        )
+        yield Correction("foreign_messages", problem, {EXCLUDED: profile.ALL_PREFIXES})
 
 
 def refuse_own_tables(survey: Survey, definition: Definition) -> None:
@@ -294,5 +312,7 @@ def _own_tables(survey: Survey) -> Iterator[Correction]:
         )
     else:
         key, entries = "table.exclude.list", [*view.names("table.exclude.list"), own]
-    cause = f"the connector would capture outboxctl's tables, such as {survey.table_name}_gap, and fail"
-    yield Correction("table_include_list", cause, {key: ",".join(entries)})
+    problem = Problem(
+        f"the connector would capture outboxctl's tables, such as {survey.table_name}_gap, and fail"
+    )
+    yield Correction("table_include_list", problem, {key: ",".join(entries)})

@@ -92,7 +92,7 @@ def write(
     `comments` overrides the default comments. Its keys are dotted key names.
     """
     reasons = {
-        f"connect.config.{key}": f"Unsafe, apply corrects it: {one.cause}."
+        f"connect.config.{key}": f"Unsafe, apply corrects it: {one.problem.cause}."
         for one in corrections
         for key in one.properties
     }

@@ -136,16 +136,16 @@ def build_report(conn: Connection, definition: Definition) -> AdoptionReport:
         topics = reader.list_topics(topic_pattern(template))
     unsafe = [
         Finding(
-            "poller_position_unknown",
-            Severity.WARNING,
             "it is not known which rows the poller has published, so the relay refuses to start",
             NextStep(f"follow {GUIDE}; if a connector reads this table, adopt with --connector NAME instead"),
+            code="poller_position_unknown",
+            severity=Severity.WARNING,
         )
     ]
     if not topics:
         cause = f"no topic matches {template}, so consumers would not receive the events"
         step = NextStep("set kafka.topic to the name of the poller's topics")
-        unsafe.append(Finding("no_such_topic", Severity.WARNING, cause, step))
+        unsafe.append(Finding(cause, step, code="no_such_topic", severity=Severity.WARNING))
     named = f"column {outbox.column('aggregate_type')}" if template == ANY_TOPIC else ", ".join(topics)
     headers = ", ".join(("id", *(placed.name for placed in headers_of(definition))))
     return AdoptionReport(

@@ -11,7 +11,7 @@ from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import Refused
-from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Problem, Severity
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets
@@ -25,7 +25,7 @@ from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.provision import auxiliary, external_connector, indexes, publications, tables
 from outbox_pipeline.provision.debezium_connector import check_versions
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.plan import ObjectPlan, State
+from outbox_pipeline.servers.plan import ChangeKind, ObjectPlan, State
 from outbox_pipeline.servers.postgres import delete_trigger, lsn, position_column, row_format, trust
 from outbox_pipeline.servers.postgres.outbox_shape import read_planned
 
@@ -83,7 +83,7 @@ def build(
     lossy += _find_code_trusted_by_the_file(conn, survey)
     if positions.offset is not None:
         lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
-    changes: dict[str, list[str]] = {}
+    changes: dict[Problem, list[str]] = {}
     for planned in provision.compare(pipeline).objects:
         if planned.optional:
             continue
@@ -91,15 +91,15 @@ def build(
             lossy += _left_to_service(planned, description)
         elif planned.state is State.BLOCKED:
             code, cause = f"{planned.kind}_{planned.state}", f"{planned.kind} {planned.name} {planned.why}"
-            lossy.append(Finding(code, Severity.CRITICAL, cause, NextStep(planned.remedy)))
+            lossy.append(Finding(cause, NextStep(planned.remedy), code=code, severity=Severity.CRITICAL))
         else:
-            for cause, change in _changes(planned, description):
-                changes.setdefault(cause, []).append(change)
+            for problem, change in _changes(planned, description):
+                changes.setdefault(problem, []).append(change)
     different = [one.cause for one in left if one.kind not in _HARMFUL]
     different += publications.surplus(survey.publication, definition) if survey.publication else ()
     corrected = [
-        Finding("corrected_by_apply", Severity.WARNING, cause, evidence={"changes": made})
-        for cause, made in changes.items()
+        Finding.of(problem, code="corrected_by_apply", severity=Severity.WARNING, evidence={"changes": made})
+        for problem, made in changes.items()
     ]
     equal, limits = _find_limits(conn, survey, definition)
     return AdoptionReport(
@@ -121,13 +121,16 @@ def _find_code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator
     for untrusted in trust.find_untrusted_of_outbox(conn, survey.table_name, trust.NAMED_BY_CONNECTOR):
         if untrusted.what:
             yield Finding(
-                FOREIGN_CODE,
-                Severity.CRITICAL,
-                f"{untrusted.object}: {untrusted.what}, which belongs to role {untrusted.owner}; with a "
-                f"definition file, even {outboxctl('status')} may run that code with your privileges",
+                f"{untrusted.object}: {untrusted.what}, which belongs to role {untrusted.owner}",
                 NextStep(
                     "review the code and make a superuser its owner, or run outboxctl as its current owner"
                 ),
+                explanation=(
+                    f"with a definition file, even {outboxctl('status')} may run that code with your "
+                    "privileges",
+                ),
+                code=FOREIGN_CODE,
+                severity=Severity.CRITICAL,
                 kind=FindingKind.EXPOSES,
             )
 
@@ -136,7 +139,7 @@ def _left_to_service(planned: ObjectPlan, description: Description) -> Iterator[
     """Yield findings for an external connector. Its owner must fix them, because `apply` cannot."""
     if planned.state is not State.PRESENT:
         cause = f"connector {planned.name} {planned.why}"
-        yield Finding("connector_down", Severity.CRITICAL, cause, NextStep(planned.remedy))
+        yield Finding(cause, NextStep(planned.remedy), code="connector_down", severity=Severity.CRITICAL)
     for correction in description.corrections:
         properties = ", ".join(f"{key}={value}" for key, value in correction.properties.items())
         step = NextStep(
@@ -146,28 +149,32 @@ def _left_to_service(planned: ObjectPlan, description: Description) -> Iterator[
                 properties,
             )
         )
-        yield Finding(correction.code, Severity.WARNING, correction.cause, step)
+        yield Finding.of(correction.problem, next_step=step, code=correction.code, severity=Severity.WARNING)
 
 
-def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[str, str]]:
+def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[Problem, str]]:
     title = f"{planned.kind} {planned.name}"
-    causes = {key: one.cause for one in description.corrections for key in one.properties}
-    causes[f"trigger {tables.TRIGGER}"] = (
+    if planned.state is State.MISSING:
+        of_heartbeats = (
+            one.problem for one in description.corrections if one.code in ("no_heartbeat", "no_canary")
+        )
+        usual = Problem(_REQUESTED if planned.kind == indexes.KIND else "an object does not exist")
+        for_heartbeats = planned.kind in (event_topics.KIND, auxiliary.HEARTBEAT)
+        yield next(of_heartbeats, usual) if for_heartbeats else usual, f"{title}: create"
+        return
+
+    usual = Problem(_REQUESTED if planned.kind == tables.KIND else f"{title} differs from the file")
+    problems = {
+        (ChangeKind.PROPERTY, key): one.problem for one in description.corrections for key in one.properties
+    }
+    problems[ChangeKind.ROW_TRIGGER, ""] = Problem(
         "rows written by one COPY share a WAL position, so a connector restart partway through loses the rest"
     )
-    if planned.state is State.MISSING:
-        heartbeat_causes = (
-            one.cause for one in description.corrections if one.code in ("no_heartbeat", "no_canary")
-        )
-        usual = _REQUESTED if planned.kind == indexes.KIND else "an object does not exist"
-        for_heartbeats = planned.kind in (event_topics.KIND, auxiliary.HEARTBEAT)
-        yield next(heartbeat_causes, usual) if for_heartbeats else usual, f"{title}: create"
-        return
-    usual = _REQUESTED if planned.kind == tables.KIND else f"{title} differs from the file"
-    if planned.kind == tables.KIND and planned.warnings:  # they estimate how long writers are blocked
-        causes["column position"] = "; ".join((usual, *planned.warnings))
+    # The warnings estimate how long writers are blocked.
+    problems[ChangeKind.MISSING_COLUMN, "position"] = usual.explained(*planned.warnings)
     for change in planned.changes:
-        yield causes.get(change.subject, usual), f"{title}: {change.field}: {change.have} -> {change.want}"
+        problem = problems.get((change.kind, change.subject), usual)
+        yield problem, f"{title}: {change.field}: {change.have} -> {change.want}"
 
 
 def _same(survey: Survey, definition: Definition, positions: offsets.Positions, equal: int) -> Iterator[str]:

@@ -15,7 +15,7 @@ from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.shared.text.masking import holds_reference, is_secret
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.database_checks import captured_table
+from outbox_pipeline.database_checks import routed_table
 from outbox_pipeline.operations import record_sample
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka import topics
@@ -154,11 +154,11 @@ def read(
     have the oldest Debezium version that `apply` supports.
     """
     config = connector.config
-    captured = captured_table.list_captured_by(conn, config)
+    captured = routed_table.list_captured_by(conn, config)
     needed = set(connector.columns.values())
     outboxes = [name for name in captured if outbox_shape.read_columns(conn, name).keys() >= needed]
     name = _outbox_among(conn, connector, outboxes, table)
-    described = captured_table.describe(conn, name, config) or CapturedTable(())
+    described = routed_table.describe(conn, name, config) or CapturedTable(())
     slot = catalog.read_slot(conn, config["slot.name"])
     return Survey(
         connector=connector,

@@ -47,4 +47,4 @@ def describe(conn: psycopg.Connection[Any]) -> str:
 def finding(description: str) -> Finding:
     """Return the warning that checks were skipped because of the locks in `description`."""
     cause = f"some checks could not run, because {description}"
-    return Finding(TABLE_LOCKED, Severity.WARNING, cause, NextStep(REMEDY))
+    return Finding(cause, NextStep(REMEDY), code=TABLE_LOCKED, severity=Severity.WARNING)

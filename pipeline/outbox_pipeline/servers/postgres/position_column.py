@@ -10,6 +10,7 @@ from typing import Final
 
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import Refused
+from outbox_connectors.findings import NextStep, Problem
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import quoted
@@ -17,15 +18,6 @@ from outbox_pipeline.servers.postgres import catalog, read_rows, server_major
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 
 SECONDS_PER_MILLION_ROWS: Final = 20.0  # measured with small rows on two cores
-
-
-@dataclass(frozen=True, slots=True)
-class Obstacle:
-    """Why the column cannot be added. `lacks_right` is True if another role could add it."""
-
-    why: str
-    remedy: str
-    lacks_right: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +62,7 @@ def require(conn: Connection, shape: OutboxShape, command: str) -> None:
         )
 
 
-def find_obstacle(conn: Connection, table: TableName) -> Obstacle | None:
+def find_obstacle(conn: Connection, table: TableName) -> Problem | None:
     """Return why this session cannot add the position column to a table that it owns, or None if it can."""
     (found,) = read_rows(conn, _Conditions, "read_position_conditions", schema=table.schema, name=table.name)
     rights = catalog.read_rights(conn, table.schema)
@@ -78,14 +70,14 @@ def find_obstacle(conn: Connection, table: TableName) -> Obstacle | None:
     if found.has_children and not (found.partitioned and server_major(conn) >= 17):
         why = "child tables cannot share the identity column of outbox.add_position"
         remedy = "add a column filled from a single sequence, and set outbox.columns.position to it"
-        return Obstacle(f"{why}, except partitions on PostgreSQL 17 or later", remedy, lacks_right=False)
+        return Problem(f"{why}, except partitions on PostgreSQL 17 or later", NextStep(remedy))
     if not found.may_create_temporary:
         why = f"outbox.add_position needs a temporary table, which {rights.role} may not create"
         grant = f"GRANT TEMPORARY ON DATABASE {quoted(found.database)} TO {quoted(rights.role)}"
-        return Obstacle(why, rights.remedy(grant), lacks_right=True)
+        return Problem(why, NextStep(rights.remedy(grant)), lacks_privilege=True)
     if found.row_security:
         why = f"outbox.add_position must number every row, and row-level security applies to {rights.role}"
         name = f"{quoted(table.schema)}.{quoted(table.name)}"
         remedy = f"use a role with BYPASSRLS, or run ALTER TABLE {name} NO FORCE ROW LEVEL SECURITY"
-        return Obstacle(why, remedy, lacks_right=True)
+        return Problem(why, NextStep(remedy), lacks_privilege=True)
     return None

@@ -255,25 +255,25 @@ def _missing(state: SlotAndOffset) -> Finding:
         )
 
     return Finding(
-        PositionCode.SLOT_MISSING,
-        Severity.CRITICAL,
         f"slot {state.slot_name} does not exist, {effect}",
         SET_UP if never_started(state) else RECOVERY,
+        code=PositionCode.SLOT_MISSING,
+        severity=Severity.CRITICAL,
     )
 
 
 def _foreign(name: str, changes: tuple[FieldChange, ...]) -> Finding:
     words = ", ".join(f"its {change.field} is {change.have}, not {change.want}" for change in changes)
     return Finding(
-        PositionCode.SLOT_FOREIGN,
-        Severity.CRITICAL,
-        f"slot {name} is not the connector's: {words}; the connector can neither use this slot nor create "
-        "its own",
+        f"slot {name} is not the connector's: {words}",
         NextStep(
             "give the connector another slot name (slot.name, from postgres.slot), or ask the slot's owner "
             "whether it may be dropped",
             (show_slot(name),),
         ),
+        explanation=("the connector can neither use this slot nor create its own",),
+        code=PositionCode.SLOT_FOREIGN,
+        severity=Severity.CRITICAL,
     )
 
 
@@ -284,11 +284,11 @@ def show_slot(name: str) -> Command:
 
 def _lost(name: str, slot: Slot) -> Finding:
     return Finding(
-        PositionCode.SLOT_LOST,
-        Severity.CRITICAL,
-        f"slot {name} is lost ({slot.invalidation_reason or 'its WAL was removed'}): "
-        "the connector reads nothing, although it reports RUNNING (without a task) for 30 minutes",
+        f"slot {name} is lost ({slot.invalidation_reason or 'its WAL was removed'})",
         RECOVERY,
+        reason="the connector reads nothing, although it reports RUNNING (without a task) for 30 minutes",
+        code=PositionCode.SLOT_LOST,
+        severity=Severity.CRITICAL,
     )
 
 
@@ -309,20 +309,22 @@ def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
     show_session = psql(_SESSION.replace("$1", str(holder.pid)))
     if unknown and holder.debezium:
         yield Finding(
-            PositionCode.SLOT_TAKEN,
-            Severity.WARNING,
             f"slot {name} is held by {holder}, which may or may not be the connector",
             NextStep(
                 "compare the process with the connector's database.user and its worker's address",
                 (show_session,),
             ),
+            code=PositionCode.SLOT_TAKEN,
+            severity=Severity.WARNING,
         )
         return
 
     step = NextStep("terminate that session", (end_session(holder),))
     if unknown or holder.debezium or holder.started_at is None:
         step = NextStep("identify the client application and stop it", (show_session,))
-    yield Finding(PositionCode.SLOT_TAKEN, Severity.CRITICAL, f"slot {name} is held by {holder}", step)
+    yield Finding(
+        f"slot {name} is held by {holder}", step, code=PositionCode.SLOT_TAKEN, severity=Severity.CRITICAL
+    )
 
 
 def end_session(holder: Sender) -> Command:
@@ -335,11 +337,11 @@ def _offset(state: SlotAndOffset, slot: Slot | None) -> Iterator[Finding]:
     if state.offset is None:
         if slot is not None and state.snapshot_mode in _SNAPSHOTS_WITHOUT_OFFSET:
             yield Finding(
-                PositionCode.SNAPSHOT_AHEAD,
-                Severity.WARNING,
                 f"no offset is stored and snapshot.mode is {state.snapshot_mode}: "
                 "the connector sends every row of the table when it starts",
                 NextStep("set snapshot.mode=no_data (before Debezium 2.6: never) to start at the slot"),
+                code=PositionCode.SNAPSHOT_AHEAD,
+                severity=Severity.WARNING,
             )
         return
 
@@ -347,10 +349,10 @@ def _offset(state: SlotAndOffset, slot: Slot | None) -> Iterator[Finding]:
     if stored is None:
         if slot is not None:
             yield Finding(
-                PositionCode.OFFSET_UNREADABLE,
-                Severity.CRITICAL,
                 "the stored offset holds no numeric WAL position: the task fails on startup",
                 RECOVERY,
+                code=PositionCode.OFFSET_UNREADABLE,
+                severity=Severity.CRITICAL,
             )
         return
 
@@ -364,23 +366,23 @@ def _offset(state: SlotAndOffset, slot: Slot | None) -> Iterator[Finding]:
 
 def _ahead(stored: int, log_end: int) -> Finding:
     return Finding(
-        PositionCode.HISTORY_DIVERGED,
-        Severity.CRITICAL,
-        f"the stored offset lies {stored - log_end:,} bytes beyond the end of the log: the "
-        "server was restored or failed over, and rows are skipped without an error until the log reaches "
-        "that offset",
+        f"the stored offset lies {stored - log_end:,} bytes beyond the end of the log",
         RECOVERY,
+        reason="the server was restored or failed over, and rows are skipped without an error until the log "
+        "reaches that offset",
+        code=PositionCode.HISTORY_DIVERGED,
+        severity=Severity.CRITICAL,
     )
 
 
 def _diverged(stored: int) -> Finding:
     return Finding(
-        PositionCode.HISTORY_DIVERGED,
-        Severity.CRITICAL,
-        f"the stored offset {lsn.text(stored)} is from before the server was restored or failed over: the "
-        "server has since written different WAL up to that offset, and the connector skips the rows in that "
-        "WAL without an error",
+        f"the stored offset {lsn.text(stored)} is from before the server was restored or failed over",
         RECOVERY,
+        reason="the server has since written different WAL up to that offset, and the connector skips the "
+        "rows in that WAL without an error",
+        code=PositionCode.HISTORY_DIVERGED,
+        severity=Severity.CRITICAL,
     )
 
 
@@ -394,14 +396,14 @@ def _behind(stored: int, slot: Slot) -> Iterator[Finding]:
     """
     if stored == UNFINISHED_OFFSET:
         cause = "a recovery has not finished, and the connector cannot start until it is complete"
-        yield Finding(PositionCode.OFFSET_BEHIND_SLOT, Severity.CRITICAL, cause, RECOVERY)
+        yield Finding(cause, RECOVERY, code=PositionCode.OFFSET_BEHIND_SLOT, severity=Severity.CRITICAL)
     elif slot.restart_lsn is not None and slot.restart_lsn > stored:
         yield Finding(
-            PositionCode.OFFSET_BEHIND_SLOT,
-            Severity.CRITICAL,
-            f"the slot keeps WAL starting at {lsn.text(slot.restart_lsn)}, but the stored offset is older: "
-            "the slot was recreated, and the connector fails on startup with 'no longer available'",
+            f"the slot keeps WAL starting at {lsn.text(slot.restart_lsn)}, but the stored offset is older",
             RECOVERY,
+            reason="the slot was recreated, and the connector fails on startup with 'no longer available'",
+            code=PositionCode.OFFSET_BEHIND_SLOT,
+            severity=Severity.CRITICAL,
         )
 
 
@@ -414,4 +416,4 @@ def _resumes(state: SlotAndOffset) -> Finding:
         cause = f"resumes at {lsn.text(start)}"
         if state.log_end is not None:
             cause += f", {state.log_end - start:,} bytes before the end of the log"
-    return Finding(PositionCode.RESUMES, Severity.OK, cause)
+    return Finding(cause, code=PositionCode.RESUMES, severity=Severity.OK)

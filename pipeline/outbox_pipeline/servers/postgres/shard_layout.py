@@ -122,20 +122,21 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
     if len(active) > 1:
         cause = f"there are slots or publications for both {active[0]} and {active[1]} shards"
         step = NextStep("find out who created the unused slots or publications", (outboxctl("slots"),))
-        return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
+        return Finding(cause, step, code=SHARDS_DIFFER, severity=Severity.CRITICAL)
 
     if layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED):
         cause = f"a reshard to {live} is running or was interrupted, and new events wait until it is done"
         step = NextStep("if it was interrupted, run it again to finish it", (outboxctl("reshard {}", live),))
-        return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
+        return Finding(cause, step, code=SHARDS_DIFFER, severity=Severity.CRITICAL)
 
     if prepared := layout.counts(ShardPhase.PREPARED):
-        cause = f"a reshard to {prepared[0]} is running or was interrupted; the new slots retain WAL"
+        cause = f"a reshard to {prepared[0]} is running or was interrupted"
+        explanation = ("the new slots retain WAL",)
         step = NextStep(
             f"if it was interrupted, run it again to finish it; a reshard to {live} would cancel it",
             (outboxctl("reshard {}", prepared[0]),),
         )
-        return Finding(SHARDS_DIFFER, Severity.WARNING, cause, step)
+        return Finding(cause, step, explanation=explanation, code=SHARDS_DIFFER, severity=Severity.WARNING)
 
     if live != count:
         cause = f"postgres.shards is {count}, but the live pipeline has {live}"
@@ -143,7 +144,7 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
             f"set postgres.shards: {live}. To change the live pipeline instead, run this without --dry-run",
             (outboxctl("reshard {} --dry-run", count),),
         )
-        return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
+        return Finding(cause, step, code=SHARDS_DIFFER, severity=Severity.CRITICAL)
     return None
 
 

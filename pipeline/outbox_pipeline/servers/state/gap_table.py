@@ -24,6 +24,7 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.errors import Failed
+from outbox_connectors.findings import Problem
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
@@ -61,10 +62,14 @@ class Gap:
         """Whether the connector must not resume until a recovery has run."""
         return self.position is not None or self.code == RECOVERY_UNFINISHED
 
-    def __str__(self) -> str:
+    @property
+    def problem(self) -> Problem:
         seen = self.seen_at and f" (seen {datetime.fromtimestamp(self.seen_at, UTC):%Y-%m-%d %H:%M:%S} UTC)"
-        effect = "" if ExpiredRecords.of(self) else ": events from that time may not be in any topic"
-        return f"{self.cause}{seen or ''}{effect}"
+        effect = "" if ExpiredRecords.of(self) else "events from that time may not be in any topic"
+        return Problem(f"{self.cause}{seen or ''}", reason=effect)
+
+    def __str__(self) -> str:
+        return self.problem.cause
 
     def document(self) -> dict[str, Any]:
         return {"code": self.code, "cause": self.cause, "seen_at": self.seen_at}
@@ -123,10 +128,11 @@ def parse_gaps(rows: Iterable[Mapping[str, Any]], *, closed: bool = False) -> tu
     )
 
 
-def described(gaps: Sequence[Gap]) -> str:
+def described(gaps: Sequence[Gap]) -> Problem:
     """Describe the first gap, followed by the number of other gaps."""
     others = len(gaps) - 1
-    return f"{gaps[0]}; and {others} more such {'gap' if others == 1 else 'gaps'}" if others else str(gaps[0])
+    more = f"and {others} more such {'gap' if others == 1 else 'gaps'}" if others else ""
+    return gaps[0].problem.explained(more)
 
 
 def relation(table: TableName) -> dict[str, str]:

@@ -13,8 +13,8 @@ from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.text.formatting import duration
 from outbox_pipeline.watch.estimates.facts import Facts
+from outbox_pipeline.watch.rules.failure_causes import is_too_large
 from outbox_pipeline.watch.rules.relay import relayed
-from outbox_pipeline.watch.rules.task_failures import is_too_large
 
 FIRST_PAUSE_SECONDS = 10.0  # Connect itself needs some seconds to start a task
 LONGEST_PAUSE_SECONDS = 300.0

@@ -26,7 +26,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "at": facts.sample.at,
         "verdict": verdict.key,
         "severity": verdict.severity.value,
-        "cause": verdict.finding.one_line,
+        "cause": verdict.one_line,
         "next_step": verdict.next_step.document(),
         "runbook": str(runbook.command(verdict.key)),
         "unreachable": [asdict(unreachable) for unreachable in verdict.unreachable],
@@ -57,7 +57,7 @@ def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
         "shard": number,
         "verdict": verdict.key,
         "severity": verdict.severity.value,
-        "cause": verdict.finding.one_line,
+        "cause": verdict.one_line,
         "next_step": verdict.next_step.document(),
     }
 

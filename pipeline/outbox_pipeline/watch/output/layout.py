@@ -31,7 +31,7 @@ def title(finding: Finding) -> str:
 def finding_lines(finding: Finding, width: int | None) -> list[str]:
     """Format a complete finding, from its title to its next step."""
     kind = f" ({finding.kind.replace('_', ' ')})" if finding.kind is not None else ""
-    headline = wrapped(f"{title(finding)}{kind}: {excerpt(finding.summary)}", width, INDENT)
+    headline = wrapped(f"{title(finding)}{kind}: {excerpt(finding.headline)}", width, INDENT)
     return [*headline, *body_lines(finding, width)]
 
 
@@ -68,7 +68,7 @@ def _remarks(verdict: Verdict) -> Iterator[tuple[str, str | Sentence]]:
     if beside.same_cause:
         yield "same cause", beside.same_cause
     for finding in beside.findings:
-        yield "also", f"{title(finding)}: {excerpt(finding.summary)}"
+        yield "also", f"{title(finding)}: {excerpt(finding.headline)}"
     for server in beside.unreachable:
         remedy = f"; {server.remedy}" if server.remedy else ""
         yield "not seen", f"{server.source}: {excerpt(server.reason)}{remedy}"

@@ -124,10 +124,10 @@ def text(notice: Notice, pipeline: str) -> str:
     verdict, step = notice.now, notice.now.next_step
     again = "still " if notice.repeated else ""
     first = f"[{verdict.severity.value}] pipeline {pipeline}: {again}{verdict.key}: "
-    first += excerpt(verdict.finding.summary)
+    first += excerpt(verdict.headline)
 
     def with_advice(advice: str) -> str:
-        body = layout.body_lines(replace(verdict.finding, next_step=NextStep(advice)), None)
+        body = layout.body_lines(replace(verdict, next_step=NextStep(advice)), None)
         # Chat messages have no fixed-width columns. A stray backtick would pair with one of the command's.
         return "\n".join((first, *map(str.lstrip, body))).replace("`", "'")
 

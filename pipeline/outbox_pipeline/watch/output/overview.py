@@ -25,7 +25,7 @@ def row(answer: Assessment) -> tuple[str, ...]:
         verdict.key,
         "-" if retained is None else size(retained),
         "-" if left == math.inf else duration(left),
-        "" if verdict.severity is Severity.OK else verdict.finding.summary,
+        "" if verdict.severity is Severity.OK else verdict.headline,
     )
 
 

@@ -61,6 +61,6 @@ def _pipeline(shown: Snapshot) -> str:
         return f"<li>{badge(None, _state(shown))}{link}<p>{shown.why_unknown}</p></li>"
 
     verdict, seconds_left = shown.current.verdict, overview.seconds_left(shown.current)
-    cause = "" if verdict.severity is Severity.OK else f"<small>{html_text(verdict.finding.summary)}</small>"
+    cause = "" if verdict.severity is Severity.OK else f"<small>{html_text(verdict.headline)}</small>"
     left = "" if seconds_left == math.inf else f"<em>{duration(seconds_left)} left</em>"
     return f"<li>{badge(verdict.severity)}{link}<p>{declared()[verdict.key].headline}{cause}</p>{left}</li>"

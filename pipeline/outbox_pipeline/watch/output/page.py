@@ -144,14 +144,14 @@ def _verdict(answer: Assessment, folder: str) -> str:
         f'<section class="card verdict {verdict.severity.value}">'
         f'<div class="heading"><h1>{declared()[verdict.key].headline}</h1>'
         f'<p class="labels"><code>{verdict.key}</code>{badge(verdict.severity)}</p></div>'
-        f'<p class="cause">{html_text(verdict.finding.summary)}</p>'
+        f'<p class="cause">{html_text(verdict.headline)}</p>'
         f"{_details(verdict)}{_next_steps(verdict, folder)}</section>"
     )
 
 
 def _details(verdict: Verdict) -> str:
     rows = ""
-    for label, text in verdict.finding.labelled():
+    for label, text in verdict.labelled():
         if label:
             rows += f"<dt>{html_text(label)}</dt>"
         is_deadline = label == TIME_LEFT and verdict.severity is not Severity.OK
@@ -174,7 +174,7 @@ def _remarks(verdict: Verdict) -> str:
     beside = remarks(verdict)
     rows = [_remark(verdict.severity, "Same cause", beside.same_cause)] if beside.same_cause else []
     rows += [
-        _remark(found.severity, declared()[found.code].headline, found.summary) for found in beside.findings
+        _remark(found.severity, declared()[found.code].headline, found.headline) for found in beside.findings
     ]
     rows += [
         _remark(None, f"Not seen: {unreachable.source}", unreachable.reason)

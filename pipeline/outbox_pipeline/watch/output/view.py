@@ -66,11 +66,11 @@ def screen(answer: Assessment, changes: Sequence[VerdictChange], width: int) -> 
 
 def _verdict(verdict: Verdict, width: int) -> Iterator[Text]:
     yield _headline(verdict)
-    finding, step = verdict.finding, verdict.next_step
+    finding, step = verdict, verdict.next_step
     if step.commands and layout.LABEL_COLUMNS + cell_len(step.command_line) > width:  # Rich would fold it
         finding = replace(finding, next_step=step.without_commands(layout.SEE_STATUS))
 
-    yield Text(excerpt(finding.summary))
+    yield Text(excerpt(finding.headline))
     for line in layout.body_lines(finding, width):
         yield Text(line)
     for line in layout.remark_lines(verdict, width):
@@ -134,9 +134,9 @@ def _change(change: VerdictChange) -> Text:
 def log_lines(change: VerdictChange) -> list[str]:
     """Format a verdict change for the log: its time and cause, followed by the details and next step."""
     at = datetime.fromtimestamp(change.at).astimezone().isoformat(timespec="seconds")
-    finding = change.verdict.finding
+    finding = change.verdict
     return [
-        f"{at} {finding.severity} {finding.code}: {excerpt(finding.summary)}",
+        f"{at} {finding.severity} {finding.code}: {excerpt(finding.headline)}",
         *layout.body_lines(finding, None),
     ]
 
@@ -151,7 +151,7 @@ def status_line(answer: Assessment) -> str:
     if facts.sample.canary_seconds is not None:
         parts.append(f"heartbeat latency {facts.sample.canary_seconds * 1000:.0f} ms")
 
-    words = answer.verdict.finding.summary
+    words = answer.verdict.headline
     if parts:
         numbers = ", ".join(parts)
         words = numbers if answer.verdict.severity is Severity.OK else f"{words} ({numbers})"

@@ -1,8 +1,7 @@
 """Rules that diagnose a pipeline. Each verdict is declared once, by a `VerdictKind` decorator on its rule.
 
-`task_failures` explains why a Connect task has failed, `pins` lists the likely causes of a growing slot, and
-`figures` formats measurements. Build every printed command with `shared.text.shell.command`, which quotes its
-values.
+`failure_causes` and `task_failures` explain why a Connect task has failed, `pins` lists the likely causes of
+a growing slot, and `figures` formats measurements. Build every printed command with `shared.text.shell`.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from functools import cache
 from importlib import import_module
 from typing import TypeAlias
 
-from outbox_connectors.findings import Detail, Finding, NextStep, Severity
+from outbox_connectors.findings import Finding, Problem, Severity
 from outbox_connectors.shared.text.formatting import duration
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts
@@ -52,26 +51,7 @@ class Effect(Flag):
     STANDSTILL = UNVERIFIED | WAL_GROWS
 
 
-@dataclass(frozen=True, slots=True)
-class Diagnosis:
-    """The result of a rule that has found a problem.
-
-    The severity defaults to the verdict's severity. `stalled` is the number of seconds for which delivery has
-    been stalled. If it is set, `urgency` may raise the severity. The other fields are the same as in
-    `Finding`.
-    """
-
-    cause: str
-    next_step: NextStep = field(default_factory=NextStep)
-    evidence: Mapping[str, object] = field(default_factory=dict)
-    severity: Severity | None = None
-    stalled: float | None = None
-    details: tuple[Detail, ...] = ()
-    is_precaution: bool = False
-
-
-# A check may also return a `Finding` produced by code that is shared with other commands.
-Check: TypeAlias = Callable[[Facts], Diagnosis | Finding | None]
+Check: TypeAlias = Callable[[Facts], Problem | None]
 Rule: TypeAlias = Callable[[Facts], Finding | None]
 
 
@@ -114,8 +94,8 @@ def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
     """Return a decorator that registers a function as a rule for the verdict `key` in the given `setups`.
 
     Use it to add another rule to a verdict that is declared elsewhere. The decorator converts the function's
-    `Diagnosis` to a `Finding` with the code `key`. None, which means that there is no fault, is passed
-    through.
+    `Problem` to a `Finding` with the code `key`. The severity defaults to that of the verdict, and `urgency`
+    may raise it if `stalled` is set. None, which means that there is no fault, is passed through.
     """
 
     def register(check: Check) -> Rule:
@@ -123,21 +103,14 @@ def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
             result = check(facts)
             if result is None:
                 return None
-            if isinstance(result, Finding):
-                return replace(result, code=key)
+            if isinstance(result, Finding):  # of a check that other commands run too
+                restates = result.restates if result.code == key else (result.code,)
+                return replace(result, code=key, restates=restates)
 
             severity = result.severity or _KINDS[key].severity
             if result.stalled is not None:
                 severity = urgency(facts, severity, result.stalled)
-            return Finding(
-                key,
-                severity,
-                result.cause,
-                result.next_step,
-                evidence=result.evidence,
-                details=result.details,
-                is_precaution=result.is_precaution,
-            )
+            return Finding.of(result, code=key, severity=severity)
 
         _RULES.append((key, setups, rule))
         return rule

@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import NextStep
+from outbox_connectors.findings import NextStep, Problem
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.arrivals import Arrivals, TableArrivals, shared_topics
-from outbox_pipeline.watch.rules import Diagnosis, Setup, rule_of
+from outbox_pipeline.watch.rules import Setup, rule_of
 from outbox_pipeline.watch.sources.sample import TableListing
 
 NAMES_IN_EVIDENCE = 100
@@ -116,7 +116,7 @@ def unknown_topics(facts: Facts) -> str | None:
 
 
 @rule_of("events_unknown", Setup.TABLES)
-def _changes_without_records(facts: Facts) -> Diagnosis | None:
+def _changes_without_records(facts: Facts) -> Problem | None:
     """Report the overdue tables. The cause and next step describe the table with the most overdue rows.
 
     The verdict is declared in `delivery`, as a warning.
@@ -154,20 +154,20 @@ def _changes_without_records(facts: Facts) -> Diagnosis | None:
         topic_state = f"Connect has never used topic {topics}"
 
     seconds = facts.sample.at - first.awaited_at
-    cause = (
-        f"changes to table {name} do not seem to reach Kafka. The table statistics show about "
-        f"{count(first.rows, 'changed row')} and the connector has read past those changes, but "
-        f"{topic_state}"
-    )
     names = [entry.table.name for entry in late]
-    if len(names) > 1:
-        cause += f". The same applies to {some_of(names[1:])}"
-    return Diagnosis(
-        cause, step, {"tables": names[:NAMES_IN_EVIDENCE], "rows": first.rows, "seconds": seconds}
+    return Problem(
+        f"changes to table {name} do not seem to reach Kafka",
+        step,
+        {"tables": names[:NAMES_IN_EVIDENCE], "rows": first.rows, "seconds": seconds},
+        explanation=(
+            f"The table statistics show about {count(first.rows, 'changed row')} and the connector has read "
+            f"past those changes, but {topic_state}",
+            f"The same applies to {some_of(names[1:])}" if len(names) > 1 else "",
+        ),
     )
 
 
-def summary(facts: Facts) -> tuple[str, dict[str, object]]:
+def summary(facts: Facts) -> tuple[tuple[str, ...], dict[str, object]]:
     """Summarize how many tables delivered changes, were idle, or could not be checked.
 
     Returns the text and the evidence for JSON. The evidence is empty if no table was compared.
@@ -176,7 +176,7 @@ def summary(facts: Facts) -> tuple[str, dict[str, object]]:
     listing = (facts.postgres.listing if facts.postgres else None) or TableListing()
     if listing.unknown or not arrivals.tables:
         because = f", because {listing.unknown}" if listing.unknown else ""
-        return f"no table was compared with its topic{because}", {}
+        return (f"no table was compared with its topic{because}",), {}
 
     groups = _grouped(arrivals)
     seconds = facts.sample.at - arrivals.since
@@ -196,9 +196,9 @@ def summary(facts: Facts) -> tuple[str, dict[str, object]]:
         reasons = "; ".join(f"{some_of(names)}: {why}" for why, names in groups.not_compared.items())
         parts.append(f"{not_compared:,} could not be checked ({reasons})")
 
-    text = f"in the last {duration(seconds)}, {', '.join(parts)}"
+    sentences = [f"in the last {duration(seconds)}, {', '.join(parts)}"]
     if seconds < facts.thresholds.stuck and (groups.quiet or groups.awaited):
-        text += ". Lost changes can only be detected over a longer period, such as between two runs"
+        sentences.append("Lost changes can only be detected over a longer period, such as between two runs")
 
     numbers = {
         "arrived": len(groups.arrived),
@@ -207,7 +207,7 @@ def summary(facts: Facts) -> tuple[str, dict[str, object]]:
         "not_compared": not_compared,
         "seconds": seconds,
     }
-    return text, {"tables": numbers}
+    return tuple(sentences), {"tables": numbers}
 
 
 @dataclass(frozen=True, slots=True)

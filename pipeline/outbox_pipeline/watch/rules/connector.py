@@ -1,17 +1,18 @@
 """Rules that detect a failed, stopped or hung connector, or another process that uses its slot.
 
-If a `Diagnosis` sets `stalled`, a warning becomes critical after `thresholds.stalled_critical` seconds, or
+If a `Problem` sets `stalled`, a warning becomes critical after `thresholds.stalled_critical` seconds, or
 when the slot will soon be lost or the disk will soon be full. `facts.connect` is None if Kafka Connect was
 not queried or did not respond.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import pairwise
 from math import ceil
 
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import Detail, Finding, NextStep, Severity
+from outbox_connectors.findings import Detail, Finding, NextStep, Problem, Severity
 from outbox_connectors.shared.text.formatting import duration, size
 from outbox_connectors.shared.text.shell import Command, outboxctl
 from outbox_pipeline.database_checks import connector_privileges
@@ -25,10 +26,10 @@ from outbox_pipeline.watch.past.points import restarts_of, snapshot_restart_time
 from outbox_pipeline.watch.rules import (
     NO_TASK,
     UNREAD,
-    Diagnosis,
     Effect,
     Setup,
     VerdictKind,
+    failure_causes,
     task_failures,
 )
 from outbox_pipeline.watch.rules.figures import wal_figures
@@ -48,7 +49,7 @@ _END_SILENT_SENDER = (
     "SELECT pg_terminate_backend(pid) FROM pg_stat_replication "
     "WHERE pid = {} AND reply_time <= to_timestamp({})"
 )
-_DOWN_ELSEWHERE = (
+_DOWN_ELSEWHERE = Problem(
     "the reason is visible only in the service that runs the connector",
     NextStep(
         "start the connector in that service, or check the connector's log. If the log reports that the "
@@ -82,7 +83,7 @@ def down_seconds(facts: Facts) -> float:
     effect=Effect.STANDSTILL,
     explains=NO_TASK,
 )
-def slot_taken(facts: Facts) -> Diagnosis | None:
+def slot_taken(facts: Facts) -> Problem | None:
     """Report that another connector is configured with this slot, or that an unknown process is reading it.
 
     An unidentified Debezium reader causes only a warning. If our connector has a running task, there is no
@@ -104,8 +105,8 @@ def slot_taken(facts: Facts) -> Diagnosis | None:
         )
     else:
         effect = f"Could not verify that this process belongs to connector {names.connector}"
-    return Diagnosis(
-        f"slot {slot.name} is held by {sender}. {effect}",
+    return Problem(
+        f"slot {slot.name} is held by {sender}",
         finding.next_step,
         evidence={
             "pid": sender.pid,
@@ -115,19 +116,23 @@ def slot_taken(facts: Facts) -> Diagnosis | None:
             "whose": holder(facts).value,
         },
         severity=finding.severity,
+        explanation=(effect,),
     )
 
 
-def _shared_slot(facts: Facts, rivals: tuple[str, ...]) -> Diagnosis:
+def _shared_slot(facts: Facts, rivals: tuple[str, ...]) -> Problem:
     """Report that the connectors in `rivals` are configured to read the same slot as ours."""
-    return Diagnosis(
-        f"connector {facts.names.connector} shares slot {facts.names.slot} with {', '.join(rivals)}. Only "
-        "one connector can read a slot at a time, so each misses the changes that the other consumes",
+    return Problem(
+        f"connector {facts.names.connector} shares slot {facts.names.slot} with {', '.join(rivals)}",
         NextStep(
             "delete the newer connector, or register it again under a new name with a separate slot.name. "
             "A connector that has missed changes needs a new snapshot"
         ),
         evidence={"connectors": list(rivals)},
+        explanation=(
+            "Only one connector can read a slot at a time, so each misses the changes that the other "
+            "consumes",
+        ),
     )
 
 
@@ -142,8 +147,8 @@ def tolerated_errors(facts: Facts) -> str | None:
     )
 
 
-def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
-    """Explain why the connector cannot start, and return the reason with a next step, or None.
+def why_it_cannot_start(facts: Facts) -> Problem | None:
+    """Explain why the connector cannot start, or return None.
 
     The possible reasons are a missing privilege and a lack of WAL senders. Privileges are checked only for a
     connector without an outbox, and only while its slot is inactive.
@@ -155,22 +160,22 @@ def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
     if facts.connect is not None and facts.connect.state not in (None, "PAUSED", "STOPPED"):
         # A task that is still starting may not be listed yet, and will have failed when the step is followed.
         commands.append(task_failures.RESTART)
-    return reason, NextStep(task_failures.FREE_A_WAL_SENDER, tuple(commands))
+    return Problem(reason, NextStep(task_failures.FREE_A_WAL_SENDER, tuple(commands)))
 
 
-def _why_it_restarts(facts: Facts) -> tuple[str, NextStep] | None:
+def _why_it_restarts(facts: Facts) -> Problem | None:
     """Explain a task that keeps restarting because of a time-out, its heartbeat table or its publication."""
     postgres, publication = facts.postgres, facts.names.publication
     if postgres is None or facts.connect is None or facts.connect.state != "RUNNING":
         return None
     if finding := postgres.missing_heartbeat_table:
-        return finding.cause, finding.next_step
+        return finding
     if timeouts := snapshot_timeouts(facts):
-        return f"the snapshot was interrupted, and {timeouts.cause}", timeouts.next_step
+        return timeouts.introduced("the snapshot was interrupted, and ")
     if not postgres.may_predate_publication or postgres.server.major >= 18:
         return None
 
-    return (
+    return Problem(
         f"either the slot holds changes from before publication {publication} was created, or the connector "
         "is not connected for another reason",
         look_at_connector(
@@ -206,7 +211,7 @@ def unknown_holder(facts: Facts) -> str | None:
     effect=Effect.STANDSTILL,
     explains=UNREAD,
 )
-def task_failed(facts: Facts) -> Diagnosis | None:
+def task_failed(facts: Facts) -> Problem | None:
     """Report that the connector or a task is FAILED."""
     connect, names = facts.connect, facts.names
     if connect is None:
@@ -223,24 +228,25 @@ def task_failed(facts: Facts) -> Diagnosis | None:
         trace, exceptions = connect.trace_line, connect.exceptions
 
     failure = _explained(facts, exceptions or (trace,))
-    if failure.cause in task_failures.TOO_LARGE:
+    if failure.evidence["failure"] in failure_causes.TOO_LARGE:
         what = f"connector {names.connector} fails at every start"
         what += " because a logical message or a row is too large"
-    meaning = f": {failure.meaning}" if failure.meaning else ""
-    return Diagnosis(
-        what + meaning,
+    return Problem(
+        what,
         failure.next_step,
         evidence={
             "connector_state": connect.state,
             "tasks": [task.state for task in connect.tasks],
-            "failure": failure.cause.value,
+            **failure.evidence,
         },
+        reason=failure.sentences[0],
+        explanation=failure.explanation,
         details=(Detail("error", trace or "Kafka Connect did not report a reason"), *wal_figures(facts)),
     )
 
 
-def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.ExplainedFailure:
-    """Return the cause, meaning and next step for the exceptions of a failed connector or task."""
+def _explained(facts: Facts, exceptions: tuple[str, ...]) -> Problem:
+    """Explain the exceptions of a failed connector or task."""
     existing_topics = set(facts.kafka.totals()) if facts.kafka else set()
     publication = facts.postgres.publication if facts.postgres else None
     return task_failures.explain(
@@ -267,7 +273,7 @@ def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.Expla
     effect=Effect.STANDSTILL,
     hides=UNREAD | {"kafka_not_acking", "catching_up"},
 )
-def connector_stopped(facts: Facts) -> Diagnosis | None:
+def connector_stopped(facts: Facts) -> Problem | None:
     """Report a stopped or paused connector. A pause becomes critical only if little time is left."""
     connect = facts.connect
     if connect is None or connect.state not in ("STOPPED", "PAUSED"):
@@ -276,7 +282,7 @@ def connector_stopped(facts: Facts) -> Diagnosis | None:
     words, stalled = "is paused (but still holds its slot)", 0.0
     if connect.state == "STOPPED":
         words, stalled = "is stopped", max(down_seconds(facts), facts.unacknowledged_seconds)
-    return Diagnosis(
+    return Problem(
         f"connector {facts.names.connector} {words}, so nothing is delivered",
         RESUME,
         evidence={"connector_state": connect.state, "worker": connect.worker},
@@ -295,7 +301,7 @@ def connector_stopped(facts: Facts) -> Diagnosis | None:
     effect=Effect.STANDSTILL,
     explains=UNREAD | {"connect_unreachable"},
 )
-def connector_frozen(facts: Facts) -> Diagnosis | None:
+def connector_frozen(facts: Facts) -> Problem | None:
     """Report a reader that holds the slot, but has sent PostgreSQL no status update for too long."""
     slot, sender, postgres = facts.slot, facts.sender, facts.postgres
     if slot is None or sender is None or postgres is None or sender.reply_at is None:
@@ -307,14 +313,13 @@ def connector_frozen(facts: Facts) -> Diagnosis | None:
 
     timeout = postgres.server.settings.wal_sender_timeout
     ending = (
-        f". PostgreSQL will close the connection after wal_sender_timeout ({duration(timeout)})"
+        f"PostgreSQL will close the connection after wal_sender_timeout ({duration(timeout)})"
         if timeout
         else ""
     )
-    return Diagnosis(
+    return Problem(
         f"the reader of slot {slot.name} (process {sender.pid}, {sender.application or 'unknown'}, from "
-        f"{sender.client or 'this host'}) has not responded for {duration(silent_seconds)}. Either the "
-        f"reader is hung or the network is down{ending}",
+        f"{sender.client or 'this host'}) has not responded for {duration(silent_seconds)}",
         _release_frozen(facts, sender),
         evidence={
             "reply_seconds": silent_seconds,
@@ -323,6 +328,7 @@ def connector_frozen(facts: Facts) -> Diagnosis | None:
         },
         stalled=silent_seconds,
         details=wal_figures(facts),
+        explanation=("Either the reader is hung or the network is down", ending),
     )
 
 
@@ -377,7 +383,7 @@ def may_be_frozen(facts: Facts) -> bool:
     effect=Effect.STANDSTILL,
     explains=UNREAD | {"connector_flapping"},
 )
-def decode_loop(facts: Facts) -> Diagnosis | None:
+def decode_loop(facts: Facts) -> Problem | None:
     """Report a transaction that is decoded again and again because the connection keeps dropping midway.
 
     On every attempt, PostgreSQL spills the transaction to disk, which raises the spill counters in
@@ -403,9 +409,8 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
 
     spilled = (points[-1].spill_bytes or 0) - (points[0].spill_bytes or 0)
     stalled = facts.sample.at - points[0].at
-    return Diagnosis(
-        f"slot {slot.name} is decoding the same WAL repeatedly without advancing. It has spilled "
-        f"{size(spilled)} to disk in {rounds} attempts within {duration(stalled)}",
+    return Problem(
+        f"slot {slot.name} is decoding the same WAL repeatedly without advancing",
         change_setting(
             facts.postgres.server,
             "wal_sender_timeout",
@@ -416,6 +421,9 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
         evidence={"rounds": rounds, "spilled_bytes": spilled, "spill_bytes": slot.spill_bytes},
         stalled=stalled,
         details=wal_figures(facts),
+        explanation=(
+            f"It has spilled {size(spilled)} to disk in {rounds} attempts within {duration(stalled)}",
+        ),
     )
 
 
@@ -429,7 +437,7 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
     effect=Effect.STANDSTILL,
     explains=UNREAD,
 )
-def connector_flapping(facts: Facts) -> Diagnosis | None:
+def connector_flapping(facts: Facts) -> Problem | None:
     """Report a reader that has reconnected to the slot `thresholds.flapping` times within ten minutes.
 
     Otherwise, report a snapshot that keeps starting over.
@@ -448,39 +456,39 @@ def connector_flapping(facts: Facts) -> Diagnosis | None:
     progress = "and has confirmed nothing in that time"
     if facts.confirmed_still < restarts.seconds:
         progress = "but makes progress between reconnections"
-    why, step = _why_it_restarts(facts) or (
+    why = _why_it_restarts(facts) or Problem(
         "the reader keeps failing or being stopped",
         look_at_connector(
             "check the worker's log and the PostgreSQL log to find out why the sessions are closed"
         ),
     )
-    return Diagnosis(
+    return Problem(
         f"the reader of slot {slot.name} has reconnected {restarts.sessions} times within "
-        f"{duration(restarts.seconds)}, {progress}; {why}",
-        step,
+        f"{duration(restarts.seconds)}, {progress}",
+        why.next_step,
         evidence={"sessions": restarts.sessions, "seconds": restarts.seconds},
         stalled=min(stalled, restarts.seconds) if has_work else 0.0,
         details=wal_figures(facts),
+        explanation=why.sentences,
     )
 
 
-def _snapshot_repeats(facts: Facts) -> Diagnosis | None:
+def _snapshot_repeats(facts: Facts) -> Problem | None:
     """Report a snapshot that has started over twice, or once if a time-out may have interrupted it."""
     restarts, timeouts = snapshot_restarts_of(facts.points), snapshot_timeouts(facts)
     if restarts is None and not (timeouts and snapshot_restart_times(facts.points)):
         return None
 
     how_often = f" {restarts.sessions} times within {duration(restarts.seconds)}" if restarts else ""
-    cause = (
-        f"the snapshot of connector {facts.names.connector} has started again{how_often}, and has not "
-        "finished. Each attempt sends the same rows"
-    )
+    possible = timeouts and timeouts.introduced("A possible cause is that ")
     step = look_at_connector(
         "check the worker's log and the PostgreSQL log to find out what interrupts the snapshot"
     )
-    return Diagnosis(
-        f"{cause}. A possible cause is that {timeouts.cause}" if timeouts else cause,
+    return Problem(
+        f"the snapshot of connector {facts.names.connector} has started again{how_often}, and has not "
+        "finished",
         timeouts.next_step if timeouts else step,
+        explanation=("Each attempt sends the same rows", *(possible.sentences if possible else ())),
         evidence={"sessions": restarts.sessions, "seconds": restarts.seconds} if restarts else {},
         stalled=restarts.seconds if restarts else 0.0,
         details=wal_figures(facts),
@@ -511,7 +519,7 @@ def _timeouts_before_streaming(facts: Facts) -> Finding | None:
     effect=Effect.STANDSTILL,
     explains=UNREAD,
 )
-def connect_unreachable(facts: Facts) -> Diagnosis | None:
+def connect_unreachable(facts: Facts) -> Problem | None:
     """Report that Kafka Connect denies access or does not respond.
 
     A single failed sample is not always enough; see `Facts.unreachable`.
@@ -529,9 +537,10 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
     else:
         effect = "nothing is reading the slot, so no events are delivered"
 
-    return Diagnosis(
-        f"{effect}: {unreachable.reason}",
+    return Problem(
+        effect,
         NextStep(unreachable.remedy or "start the Connect worker"),
+        reason=unreachable.reason,
         evidence={"slot_active": slot_active, "down_seconds": seconds_down},
         stalled=seconds_down,
         details=() if slot_active else wal_figures(facts),
@@ -547,7 +556,7 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
     setups=Setup.CONNECTOR,
     effect=Effect.STANDSTILL,
 )
-def connector_down(facts: Facts) -> Diagnosis | None:
+def connector_down(facts: Facts) -> Problem | None:
     """Report an inactive slot, or an active slot whose connector is RUNNING but has no task.
 
     An inactive slot is normal during a snapshot, and for a standby's copy of the slot. A lost slot is
@@ -559,30 +568,32 @@ def connector_down(facts: Facts) -> Diagnosis | None:
 
     is_held = slot.active and slot.confirmed_lsn is not None  # otherwise it is still being created
     if is_held and connect is not None and connect.state == "RUNNING" and not connect.tasks:
-        return Diagnosis(
-            f"connector {facts.names.connector} is RUNNING, but has no task. However, slot {slot.name} is "
-            f"held by {slot.sender}",
+        return Problem(
+            f"connector {facts.names.connector} is RUNNING, but has no task",
             look_at_connector(
                 "unless the connector is still starting, check the worker's log for the reason"
             ),
             details=wal_figures(facts),
+            explanation=(f"However, slot {slot.name} is held by {slot.sender}",),
         )
 
     if not slot.unread:
         return None
 
     seconds_down = down_seconds(facts)
-    why, step = _DOWN_ELSEWHERE if facts.names.external else _why_down(connect, facts.names.connector)
+    why = _DOWN_ELSEWHERE if facts.names.external else _why_down(connect, facts.names.connector)
     has_no_offset = connect is not None and connect.offset_known and connect.offset_lsn is None
     if has_no_offset and (timeouts := _timeouts_before_streaming(facts)):  # they can end it before any row
-        why += f". One possible cause is that {timeouts.cause}"
+        why = why.explained(*timeouts.introduced("One possible cause is that ").sentences)
         advice = f"check the worker's log. If it shows a time-out, then {timeouts.next_step.advice}"
-        step = NextStep(advice, timeouts.next_step.commands)
-    why, step = why_it_cannot_start(facts) or _why_it_restarts(facts) or (why, step)
+        why = replace(why, next_step=NextStep(advice, timeouts.next_step.commands))
+    why = why_it_cannot_start(facts) or _why_it_restarts(facts) or why
     for_how_long = f" for {duration(seconds_down)}" if seconds_down >= 1 else ""
-    return Diagnosis(
-        f"slot {slot.name} has been inactive{for_how_long}: {why}",
-        step,
+    return Problem(
+        f"slot {slot.name} has been inactive{for_how_long}",
+        why.next_step,
+        reason=why.sentences[0],
+        explanation=why.explanation,
         evidence={
             "down_seconds": seconds_down,
             "sessions_seen": len({point.pid for point in facts.past if point.pid is not None}),
@@ -592,23 +603,26 @@ def connector_down(facts: Facts) -> Diagnosis | None:
     )
 
 
-def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
+def _why_down(connect: ConnectSample | None, name: str) -> Problem:
     """Explain an inactive slot from the status of the connector `name`, and suggest a next step."""
     if connect is None:
-        return (
+        return Problem(
             "the reason is unknown, because the connector's status could not be read from Kafka Connect",
             look_at_connector("check that the Connect worker is running"),
         )
     if connect.state is None:
-        return f"there is no connector {name} on Kafka Connect", NextStep(
-            "if a secret was stored only in Kafka Connect (connect.preserve), replace it with a reference "
-            "in the definition file. Then register the connector",
-            (outboxctl("connectors register"),),
+        return Problem(
+            f"there is no connector {name} on Kafka Connect",
+            NextStep(
+                "if a secret was stored only in Kafka Connect (connect.preserve), replace it with a "
+                "reference in the definition file. Then register the connector",
+                (outboxctl("connectors register"),),
+            ),
         )
 
     task_states = ", ".join(task.state for task in connect.tasks)
     tasks = f"task {task_states}" if connect.tasks else "no task"
-    return (
+    return Problem(
         f"connector {name} is {connect.state} ({tasks}), but it is not connected to PostgreSQL",
         look_at_connector(
             "check the worker's log, because the connector's status does not show the reason. A syntax error "

@@ -4,20 +4,11 @@ from __future__ import annotations
 
 from outbox_connectors.checks.codes import Trait, has_trait
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, Problem, Severity
 from outbox_pipeline.database_checks.database_checks import LATE_PUBLICATION
 from outbox_pipeline.database_checks.server import WRONG_SETTING
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules import (
-    Diagnosis,
-    Effect,
-    Setup,
-    VerdictKind,
-    connector,
-    declared,
-    rule_of,
-    tables,
-)
+from outbox_pipeline.watch.rules import Effect, Setup, VerdictKind, connector, declared, rule_of, tables
 from outbox_pipeline.watch.sources.sample import PostgresSample
 
 
@@ -30,7 +21,7 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
     effect=Effect.WRITES_MAY_FAIL,
     setups=Setup.CONNECTOR,
 )
-def database_problem(facts: Facts) -> Diagnosis | None:
+def database_problem(facts: Facts) -> Problem | None:
     """Report the problems in the connector's database. The first problem sets the severity and next step."""
     if facts.postgres is None or facts.read_elsewhere:
         return None
@@ -42,18 +33,20 @@ def database_problem(facts: Facts) -> Diagnosis | None:
         return None
 
     first, *others = problems
-    cause = first.cause
-    for other in others:
-        cause += f". Another problem: {other.summary}"
-    evidence = {**first.evidence, "findings": [problem.code for problem in problems]}
-    return Diagnosis(cause, first.next_step, evidence, first.severity, is_precaution=first.is_precaution)
+    codes = [problem.code for problem in problems]
+    return Finding.of(
+        first.explained(*(f"Another problem: {other.headline}" for other in others)),
+        code="database_problem",
+        restates=tuple(codes),
+        evidence={**first.evidence, "findings": codes},
+    )
 
 
 @rule_of("database_problem", Setup.RELAY)
-def _locked_table(facts: Facts) -> Diagnosis | None:
+def _locked_table(facts: Facts) -> Problem | None:
     """Report a locked table. The other causes of this verdict apply only to connectors."""
     lock = facts.postgres.lock if facts.postgres else None
-    return Diagnosis(lock.cause, lock.next_step, {"findings": [lock.code]}, lock.severity) if lock else None
+    return lock and Finding.of(lock, code=lock.code, evidence={"findings": [lock.code]})
 
 
 def _has_own_verdict(problem: Finding, facts: Facts, postgres: PostgresSample) -> bool:

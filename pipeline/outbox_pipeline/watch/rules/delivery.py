@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from outbox_connectors.findings import Detail, Finding, NextStep, Severity
+from dataclasses import replace
+
+from outbox_connectors.findings import Detail, Finding, NextStep, Problem, Severity
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.connect.registration import fingerprint
@@ -14,7 +16,7 @@ from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERY
 from outbox_pipeline.servers.state.gap_table import described
 from outbox_pipeline.servers.state.scope import write_off_command
 from outbox_pipeline.watch.estimates.facts import Facts, lasted
-from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind, arrivals, slot
+from outbox_pipeline.watch.rules import Setup, VerdictKind, arrivals, slot
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
 from outbox_pipeline.watch.rules.slot_and_offset import remembered
 
@@ -52,7 +54,7 @@ PUBLISH_UNKNOWN = NextStep(
     precedence=680,  # after the faults that exist now
     setups=Setup.OUTBOX | Setup.RELAY,
 )
-def events_missing(facts: Facts) -> Diagnosis | None:
+def events_missing(facts: Facts) -> Problem | None:
     """Report the events that the reconciliation could not find in Kafka, and any open gaps.
 
     Gaps for records that expired before a group read them are left to `groups.records_expired`.
@@ -60,17 +62,16 @@ def events_missing(facts: Facts) -> Diagnosis | None:
     status = facts.sample.reconciliation or ReconciliationStatus()
     gaps = remembered(facts)
 
-    causes = []
     if status.missing:
-        causes.append(_describe_missing(status))
-    if gaps:
-        causes.append(described(gaps))
-    if not causes:
+        problem = _describe_missing(status).explained(*(described(gaps).sentences if gaps else ()))
+    elif gaps:
+        problem = described(gaps)
+    else:
         return None
 
-    return Diagnosis(
-        "; ".join(causes),
-        _recovery_step(facts, status),
+    return replace(
+        problem,
+        next_step=_recovery_step(facts, status),
         evidence={
             "missing": status.missing,
             "ids": list(status.missing_ids),
@@ -92,20 +93,18 @@ def _first_few(names: list[str], total: int) -> str:
     return ", ".join(shown) + ellipsis
 
 
-def _describe_missing(status: ReconciliationStatus) -> str:
+def _describe_missing(status: ReconciliationStatus) -> Problem:
     groups = _groups(status, Outcome.MISSING)
     topics = list(dict.fromkeys(group.topic for group in groups))
     noticed_at = min((group.since for group in groups), default=status.at)
 
-    text = (
+    summary = (
         f"{count(status.missing, 'event is', 'events are')} missing from {_first_few(topics, len(topics))} "
         f"(detected {duration(max(0.0, status.at - noticed_at))} ago)"
     )
-    if reasons := [group.why for group in groups if group.why]:
-        text += f"; {reasons[0]}"
-    if status.missing_ids:
-        text += f"; event ids: {_first_few(list(status.missing_ids), status.missing)}"
-    return text
+    why = next((group.why for group in groups if group.why), "")
+    ids = f"event ids: {_first_few(list(status.missing_ids), status.missing)}" if status.missing_ids else ""
+    return Problem(summary, explanation=(why, ids))
 
 
 def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
@@ -206,7 +205,7 @@ def _decide_unknown(status: ReconciliationStatus) -> NextStep:
     precedence=1010,
     setups=Setup.OUTBOX | Setup.RELAY,
 )
-def events_unknown(facts: Facts) -> Diagnosis | None:
+def events_unknown(facts: Facts) -> Problem | None:
     """Report events that were not found in Kafka for a reason that may be harmless, such as retention."""
     status = facts.sample.reconciliation
     if status is None:
@@ -217,9 +216,10 @@ def events_unknown(facts: Facts) -> Diagnosis | None:
 
     unknown = sum(group.count for group in groups)
     destination = f"topic {groups[0].topic}" if groups[0].topic else "Kafka"
-    return Diagnosis(
-        f"could not verify that {count(unknown, 'event')} reached {destination}: {groups[0].why}",
+    return Problem(
+        f"could not verify that {count(unknown, 'event')} reached {destination}",
         _decide_unknown(status),
+        reason=groups[0].why,
         evidence={"unknown": unknown},
     )
 
@@ -254,7 +254,7 @@ def oldest_in_flight(facts: Facts) -> float | None:
     precedence=1020,
     setups=Setup.OUTBOX | Setup.RELAY,
 )
-def reconciliation_stale(facts: Facts) -> Diagnosis | None:
+def reconciliation_stale(facts: Facts) -> Problem | None:
     """Report that the reconciliation is failing or has fallen too far behind.
 
     If the reconciliation does not cover every event, this rule also reports rows that were written while no
@@ -266,7 +266,7 @@ def reconciliation_stale(facts: Facts) -> Diagnosis | None:
         return None
 
     if status.fault:
-        return Diagnosis(status.fault, NextStep(status.remedy, status.repair))
+        return Problem(status.fault, NextStep(status.remedy, status.repair))
     if not status.covers_every_event and (suspicion := _rows_without_records(facts)):
         return suspicion
     if status.unavailable:
@@ -276,30 +276,33 @@ def reconciliation_stale(facts: Facts) -> Diagnosis | None:
         age = lasted(facts.points, lambda point: point.in_first_pass)
     if age < facts.thresholds.reconciliation_stale:
         return None
-    return Diagnosis(_describe_behind(facts, status), CATCH_UP, evidence={"seconds": age})
+    return replace(_describe_behind(facts, status), next_step=CATCH_UP, evidence={"seconds": age})
 
 
-def _rows_without_records(facts: Facts) -> Diagnosis | None:
+def _rows_without_records(facts: Facts) -> Problem | None:
     """Report rows that were written while no topic grew. This is a suspicion, based on statistics."""
     late = arrivals.overdue(facts)
     if not late or facts.kafka is None:
         return None
     rows = late[0].rows
     seconds = facts.sample.at - (late[0].arrived_at or min(facts.arrivals.since, late[0].awaited_at))
-    return Diagnosis(
-        f"events do not seem to reach Kafka. In the last {duration(seconds)}, about {count(rows, 'row')} "
-        f"were written to table {facts.names.table}, but its topics received no records",
+    return Problem(
+        "events do not seem to reach Kafka",
         AUDIT,
         evidence={"seconds": seconds, "rows": rows},
+        explanation=(
+            f"In the last {duration(seconds)}, about {count(rows, 'row')} were written to table "
+            f"{facts.names.table}, but its topics received no records",
+        ),
     )
 
 
-def _describe_behind(facts: Facts, status: ReconciliationStatus) -> str:
+def _describe_behind(facts: Facts, status: ReconciliationStatus) -> Problem:
     age = comparison_age(facts)
     what = "some events" if age is None else f"some events from the last {duration(age)}"
     flight = f" ({status.in_flight:,} in flight)" if status.in_flight else ""
-    waits = f". Verification is waiting for {status.waiting_for}" if status.waiting_for else ""
-    return f"{what} have not been verified in Kafka yet{flight}{waits}"
+    waits = f"Verification is waiting for {status.waiting_for}" if status.waiting_for else ""
+    return Problem(f"{what} have not been verified in Kafka yet{flight}", explanation=(waits,))
 
 
 def in_order(facts: Facts, flow: str, idle: str | None = None) -> Finding:
@@ -311,29 +314,24 @@ def in_order(facts: Facts, flow: str, idle: str | None = None) -> Finding:
     """
     status = facts.sample.reconciliation
     key = "idle" if idle else "healthy"
-    step = NextStep()
+    nothing_else = ("No other problem was found",)
     if status is None:  # only PostgreSQL is watched
-        known = "no problem was found" if idle else "events are flowing"
+        known = Problem("no problem was found" if idle else "events are flowing")
     elif status.unavailable:
-        key = "unverified"
-        step = NextStep(status.remedy)
-        known = f"delivery cannot be verified: {status.unavailable}. No other problem was found"
+        key, summary = "unverified", f"delivery cannot be verified: {status.unavailable}"
+        known = Problem(summary, NextStep(status.remedy), explanation=nothing_else)
     elif status.unknown or not is_current(facts):
-        key = "verifying"
-        known = f"{_describe_behind(facts, status)}. No other problem was found"
+        key, known = "verifying", _describe_behind(facts, status).explained(*nothing_else)
     elif not status.rows_kept:
-        key = "unverified"
-        step = NextStep(status.remedy)
-        known = (
-            f"{_describe_delivered(facts, status)}, but rows may be deleted before their delivery is "
-            "verified. No other problem was found"
-        )
+        key, delivered = "unverified", _describe_delivered(facts, status)
+        summary = f"{delivered}, but rows may be deleted before their delivery is verified"
+        known = Problem(summary, NextStep(status.remedy), explanation=nothing_else)
     else:
-        known = _describe_delivered(facts, status)
+        known = Problem(_describe_delivered(facts, status))
 
     evidence = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
     traffic = Detail("traffic", idle or flow)
-    return Finding(key, Severity.OK, known, step, evidence=evidence, details=(traffic,))
+    return Finding.of(known, code=key, severity=Severity.OK, evidence=evidence, details=(traffic,))
 
 
 def _describe_delivered(facts: Facts, status: ReconciliationStatus) -> str:
@@ -371,7 +369,7 @@ def _describe_delivered(facts: Facts, status: ReconciliationStatus) -> str:
     precedence=660,
     gap="connector {0.connector} did not route events to their topics",
 )
-def configuration_drift(facts: Facts) -> Diagnosis | None:
+def configuration_drift(facts: Facts) -> Problem | None:
     """Report safety-related connector properties that differ from the values `outboxctl apply` sets.
 
     The finding is critical if the live value keeps events from reaching their topics, and a warning if it
@@ -388,9 +386,10 @@ def configuration_drift(facts: Facts) -> Diagnosis | None:
     if not misroutes:
         effect = f"Why the setting matters: {first.why}"
     expected = "its definition file" if facts.names.target.has_file else "the expected configuration"
-    return Diagnosis(
-        f"connector {facts.names.connector} differs from {expected}: {first}{others}. {effect}",
+    return Problem(
+        f"connector {facts.names.connector} differs from {expected}: {first}{others}",
         restore(facts, lost=misroutes),
+        explanation=(effect,),
         evidence={"drift": [str(difference) for difference in drift[:SHOWN]]},
         severity=Severity.CRITICAL if misroutes else Severity.WARNING,
     )

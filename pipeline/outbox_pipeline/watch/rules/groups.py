@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from outbox_connectors.findings import NextStep, Severity
+from outbox_connectors.findings import NextStep, Problem, Severity
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_connectors.shared.text.quantities import some_of
@@ -19,7 +19,7 @@ from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters
 from outbox_pipeline.servers.state.gap_table import ExpiredRecords
 from outbox_pipeline.servers.state.scope import write_off_command
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts, StuckPartition
-from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind
+from outbox_pipeline.watch.rules import Setup, VerdictKind
 from outbox_pipeline.watch.rules.slot_and_offset import open_gaps
 from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
 
@@ -34,7 +34,7 @@ GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})  # the states of a group without 
     precedence=760,
     setups=Setup.OUTBOX | Setup.RELAY,
 )
-def records_expired(facts: Facts) -> Diagnosis | None:
+def records_expired(facts: Facts) -> Problem | None:
     """Report the open gaps for records that Kafka removed before a watched group had read them."""
     watched_by_scope = {}
     for gap in open_gaps(facts):
@@ -53,7 +53,7 @@ def records_expired(facts: Facts) -> Diagnosis | None:
 
     replays = dict.fromkeys(_replay_command(loss) for loss in watched if loss.aggregate_type or loss.until)
     losses = [{"group": loss.group, "topic": loss.topic, "records": loss.records} for loss in watched]
-    return Diagnosis(
+    return Problem(
         cause,
         NextStep(
             "republish the events that are still in the outbox. Every consumer group will receive them, "
@@ -83,7 +83,7 @@ def _replay_command(expired: ExpiredRecords) -> Command:
     precedence=780,
     setups=Setup.OUTBOX | Setup.RELAY,
 )
-def group_stopped(facts: Facts) -> Diagnosis | None:
+def group_stopped(facts: Facts) -> Problem | None:
     """Report a consumer group that has no running consumer or has stopped committing offsets.
 
     If several groups have stopped, one is chosen by severity and then by the largest lag.
@@ -94,6 +94,7 @@ def group_stopped(facts: Facts) -> Diagnosis | None:
 
     group = max(stopped, key=lambda group: (_is_critical(facts, group), group.lag))
     problem = _why_stopped(facts, group)
+    is_running = group.group.members > 0 and group.group.state.upper() not in GONE
     age = f", and the oldest is {duration(group.lag_seconds)} old" if group.lag_seconds else ""
     if not group.group.members:
         step = NextStep(
@@ -104,8 +105,8 @@ def group_stopped(facts: Facts) -> Diagnosis | None:
         step = _look_at_record(facts, group.stuck)
     else:
         step = NextStep("check the consumer's log to find out which event it is stuck on")
-    return Diagnosis(
-        f"consumer group {group.group.name} {problem}. It has {count(group.lag, 'unread record')}{age}",
+    return Problem(
+        f"consumer group {group.group.name} {problem}",
         step,
         evidence={
             "lag": group.lag,
@@ -114,10 +115,14 @@ def group_stopped(facts: Facts) -> Diagnosis | None:
             "still_seconds": group.still_seconds,
         },
         severity=Severity.CRITICAL if _is_critical(facts, group) else Severity.WARNING,
+        explanation=(
+            f"It is stuck at {_place(group.stuck)}" if group.stuck and is_running else "",
+            f"It has {count(group.lag, 'unread record')}{age}",
+        ),
     )
 
 
-def _topic_without_member(facts: Facts) -> Diagnosis | None:
+def _topic_without_member(facts: Facts) -> Problem | None:
     """Warn if a running group has unread records in a topic that none of its members reads.
 
     This never becomes critical, because Kafka cannot show whether the topic's worker has died or the group
@@ -131,14 +136,17 @@ def _topic_without_member(facts: Facts) -> Diagnosis | None:
     group, topics = worst.group, sorted(worst.unassigned)
     cause = (
         f"no member of consumer group {group.name} reads {some_of(topics)}, where the group has "
-        f"{count(sum(worst.unassigned.values()), 'unread record')}. Either the worker for that topic has "
-        "stopped, or the group has unsubscribed from the topic on purpose"
+        f"{count(sum(worst.unassigned.values()), 'unread record')}"
+    )
+    reasons = (
+        "Either the worker for that topic has stopped, or the group has unsubscribed from the topic on "
+        "purpose",
     )
     restart = "if the group should read the topic, restart its worker"
     evidence = {"lag": worst.lag, "members": group.members, "topics": topics}
     if not group.committed:
         advice = f"{restart} and check its subscription. Otherwise, remove the group from watch.groups"
-        return Diagnosis(cause, NextStep(advice), evidence)
+        return Problem(cause, NextStep(advice), evidence, explanation=reasons)
 
     delete_offsets = shell.command(
         "kafka-consumer-groups.sh --bootstrap-server {} --delete-offsets --group {} {}",
@@ -150,7 +158,7 @@ def _topic_without_member(facts: Facts) -> Diagnosis | None:
         f"{restart}. Run this command only if the group has unsubscribed on purpose. The command deletes "
         "its offsets for the topic"
     )
-    return Diagnosis(cause, NextStep(advice, (delete_offsets,)), evidence)
+    return Problem(cause, NextStep(advice, (delete_offsets,)), evidence, explanation=reasons)
 
 
 def _is_critical(facts: Facts, stopped: GroupFacts) -> bool:
@@ -169,8 +177,7 @@ def _why_stopped(facts: Facts, group: GroupFacts) -> str:
     stalled = group.still_seconds >= facts.thresholds.group_stopped
     if stalled and (group.lag_seconds is None or group.lag_seconds >= facts.thresholds.group_stopped):
         members = count(group.group.members, "member")
-        where = f". It is stuck at {_place(group.stuck)}" if group.stuck else ""
-        return f"has {members} but has committed nothing for {duration(group.still_seconds)}{where}"
+        return f"has {members} but has committed nothing for {duration(group.still_seconds)}"
     return ""
 
 
@@ -178,7 +185,7 @@ def _place(stuck: StuckPartition) -> str:
     return f"offset {stuck.unread.offset} (topic {stuck.topic}, partition {stuck.number})"
 
 
-def _stuck_on_record(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None:
+def _stuck_on_record(facts: Facts, behind: list[GroupFacts]) -> Problem | None:
     """Report a consumer group that is stuck on a single record.
 
     A group is reported once it has been stuck for `thresholds.group_stuck` seconds. The groups in `behind`
@@ -197,23 +204,23 @@ def _stuck_on_record(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None
         return None
 
     group, stuck = max(blocked, key=lambda group_and_partition: group_and_partition[1].seconds)
-    others = ". Its other partitions are advancing" if stuck.others_move else ""
+    others = "Its other partitions are advancing" if stuck.others_move else ""
     unread = count(stuck.unread.records, "unread record")
     if stuck.observed:  # samples cover at least half of `stuck.seconds`; the rest is from the record's age
         cause = (
             f"consumer group {group.group.name} has been stuck at {_place(stuck)} for "
-            f"{duration(stuck.seconds)}. It has {unread} in that partition{others}. Adding more consumers "
-            "will not help"
+            f"{duration(stuck.seconds)}"
         )
+        explanation = (f"It has {unread} in that partition", others, "Adding more consumers will not help")
     else:
-        cause = (
-            f"consumer group {group.group.name} has not advanced past {_place(stuck)}. The record at that "
-            f"offset is {duration(stuck.seconds)} old. The group has {unread} in that partition{others}"
-        )
+        cause = f"consumer group {group.group.name} has not advanced past {_place(stuck)}"
+        age = f"The record at that offset is {duration(stuck.seconds)} old"
+        explanation = (age, f"The group has {unread} in that partition", others)
 
-    return Diagnosis(
+    return Problem(
         cause,
         _look_at_record(facts, stuck),
+        explanation=explanation,
         evidence={
             "lag": group.lag,
             "topic": stuck.topic,
@@ -257,7 +264,7 @@ def _look_at_record(facts: Facts, stuck: StuckPartition) -> NextStep:
     precedence=800,
     setups=Setup.OUTBOX | Setup.RELAY,
 )
-def group_lagging(facts: Facts) -> Diagnosis | None:
+def group_lagging(facts: Facts) -> Problem | None:
     """Report a running group that is stuck on one record. Otherwise, report the group that lags the most.
 
     A large lag is reported only if it is growing or includes an old record.
@@ -278,15 +285,16 @@ def group_lagging(facts: Facts) -> Diagnosis | None:
         return None
     worst = max(behind, key=lambda group: group.lag)
     age = (
-        f". The oldest unread record is {duration(worst.lag_seconds)} old"
+        f"The oldest unread record is {duration(worst.lag_seconds)} old"
         if worst.lag_seconds is not None
         else ""
     )
     trend = ", and the lag is growing" if worst.growing else ""
-    return Diagnosis(
-        f"consumer group {worst.group.name} is {count(worst.assigned_lag, 'record')} behind{trend}{age}",
+    return Problem(
+        f"consumer group {worst.group.name} is {count(worst.assigned_lag, 'record')} behind{trend}",
         NextStep("start more consumers (at most one per partition), or find out why the handler is slow"),
         evidence={"lag": worst.lag, "lag_seconds": worst.lag_seconds, "growing": worst.growing},
+        explanation=(age,),
     )
 
 
@@ -298,7 +306,7 @@ def group_lagging(facts: Facts) -> Diagnosis | None:
     precedence=810,
     setups=Setup.OUTBOX | Setup.RELAY,
 )
-def group_dead_letters(facts: Facts) -> Diagnosis | None:
+def group_dead_letters(facts: Facts) -> Problem | None:
     """Report the dead letters of watched groups. The step is for the consumer that has the most.
 
     If there are none, report the events that a consumer has set aside because its code cannot read them.
@@ -311,12 +319,12 @@ def group_dead_letters(facts: Facts) -> Diagnosis | None:
 
     worst = max(affected, key=lambda one: one.count)
     at_least = "at least " if worst.count >= DEAD_LETTERS_COUNTED else ""
-    cause = (
-        f"consumer group {worst.group} has {at_least}{count(worst.count, 'dead letter')}. Those events "
-        "were rejected or failed too often, so their effects are missing"
+    cause = f"consumer group {worst.group} has {at_least}{count(worst.count, 'dead letter')}"
+    others = sorted({one.group for one in affected} - {worst.group})
+    explanation = (
+        "Those events were rejected or failed too often, so their effects are missing",
+        f"There are also dead letters in {some_of(others)}" if others else "",
     )
-    if others := sorted({one.group for one in affected} - {worst.group}):
-        cause += f". There are also dead letters in {some_of(others)}"
 
     advice = "check why each event failed, then retry or discard the events"
     step = NextStep(sentence("run {} as the consumer's role to {}", outboxctl("dead-letters list"), advice))
@@ -328,20 +336,26 @@ def group_dead_letters(facts: Facts) -> Diagnosis | None:
             worst.consumer,
         )
         step = NextStep(advice, (command,))
-    return Diagnosis(cause, step, evidence={"dead_letters": worst.count, "consumer": worst.consumer})
+    return Problem(
+        cause,
+        step,
+        evidence={"dead_letters": worst.count, "consumer": worst.consumer},
+        explanation=explanation,
+    )
 
 
-def _incompatible_events(watched: Sequence[ConsumerDeadLetters]) -> Diagnosis | None:
+def _incompatible_events(watched: Sequence[ConsumerDeadLetters]) -> Problem | None:
     worst = max(watched, key=lambda one: one.incompatible or 0, default=None)
     if worst is None or not worst.incompatible:
         return None
 
     at_least = "at least " if worst.incompatible >= DEAD_LETTERS_COUNTED else ""
-    return Diagnosis(
+    return Problem(
         f"consumer group {worst.group} cannot read {at_least}{count(worst.incompatible, 'event')}, because "
-        "of a version or a payload that its handler does not take. Later events with the same keys wait",
+        "of a version or a payload that its handler does not take",
         NextStep("deploy a release that can read them. The consumer's log shows why each event waits"),
         evidence={"incompatible": worst.incompatible, "consumer": worst.consumer},
+        explanation=("Later events with the same keys wait",),
     )
 
 

@@ -5,10 +5,10 @@ In that case no other rule runs, because advice meant for another database could
 
 from __future__ import annotations
 
-from outbox_connectors.findings import NextStep, Severity
+from outbox_connectors.findings import NextStep, Problem, Severity
 from outbox_pipeline.connect import identity
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules import Diagnosis, Effect, Setup, VerdictKind
+from outbox_pipeline.watch.rules import Effect, Setup, VerdictKind
 from outbox_pipeline.watch.rules.figures import wal_figures
 from outbox_pipeline.watch.rules.relay import relayed
 
@@ -22,12 +22,15 @@ from outbox_pipeline.watch.rules.relay import relayed
     setups=Setup.OTHER_DATABASE,
     effect=Effect.UNVERIFIED,
 )
-def other_database(facts: Facts) -> Diagnosis | None:
+def other_database(facts: Facts) -> Problem | None:
     reason = facts.sample.other_database
     if reason is None:
         return None
-    cause = (
-        f"database {facts.names.database} is a copy or has been moved, so its events may not be delivered. "
-        f"This was detected because {reason}"
+    cause = f"database {facts.names.database} is a copy or has been moved, so its events may not be delivered"
+    explanation = (f"This was detected because {reason}",)
+    return Problem(
+        cause,
+        NextStep(identity.advice(relayed=relayed(facts))),
+        details=wal_figures(facts),
+        explanation=explanation,
     )
-    return Diagnosis(cause, NextStep(identity.advice(relayed=relayed(facts))), details=wal_figures(facts))

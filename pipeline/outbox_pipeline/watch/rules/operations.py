@@ -7,14 +7,14 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Final
 
-from outbox_connectors.findings import NextStep, Severity
+from outbox_connectors.findings import NextStep, Problem, Severity
 from outbox_connectors.shared.text.formatting import duration
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.provision.tables import DAYS_AHEAD
 from outbox_pipeline.servers.postgres.positions import judge
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.history import DAY_SECONDS
-from outbox_pipeline.watch.rules import NO_TASK, Diagnosis, Effect, Setup, VerdictKind
+from outbox_pipeline.watch.rules import NO_TASK, Effect, Setup, VerdictKind
 from outbox_pipeline.watch.rules.connector import down_seconds
 from outbox_pipeline.watch.rules.figures import wal_figures
 from outbox_pipeline.watch.rules.relay import relayed
@@ -39,7 +39,7 @@ _RECOVERY_SESSION = "outboxctl recover"  # its application_name
     # The recovery has stopped the connector and replaced its offset. Resuming it would break the order.
     hides=frozenset({"offset_behind_slot", "connector_stopped", "connector_down", "catching_up"}),
 )
-def recovery_running(facts: Facts) -> Diagnosis | None:
+def recovery_running(facts: Facts) -> Problem | None:
     """Report that a recovery is running.
 
     The finding is a warning if the pipeline is intact: no event is missing, and either the relay is the
@@ -60,7 +60,7 @@ def recovery_running(facts: Facts) -> Diagnosis | None:
     cause = f"{outboxctl('recover')} is running (pid {holder.pid} on the database server)"
     if not delivers:
         cause += ", and new events wait until the connector starts again"
-    return Diagnosis(
+    return Problem(
         cause,
         NextStep("wait until the recovery has finished, and do not change the connector in the meantime"),
         evidence={"pid": holder.pid},
@@ -86,7 +86,7 @@ def _can_resume(facts: Facts) -> bool:
     precedence=970,
     setups=Setup.OUTBOX | Setup.RELAY,
 )
-def maintenance_overdue(facts: Facts) -> Diagnosis | None:
+def maintenance_overdue(facts: Facts) -> Problem | None:
     """Report that daily partitions are running out or that old rows are not being pruned.
 
     The rule inspects the tables, so it works whether the watch, the relay or a scheduled job does the
@@ -96,16 +96,18 @@ def maintenance_overdue(facts: Facts) -> Diagnosis | None:
     if postgres is None or postgres.outbox is None or postgres.server.in_recovery:
         return None
 
-    signs = [_few_partitions(facts, postgres, postgres.outbox), _old_rows(facts, postgres, postgres.outbox)]
-    if not any(signs):
+    few_partitions = _few_partitions(facts, postgres, postgres.outbox)
+    signs = [*filter(None, [few_partitions]), *_old_rows(facts, postgres, postgres.outbox)]
+    if not signs:
         return None
-    return Diagnosis(
-        "; ".join(filter(None, signs)),
+    return Problem(
+        signs[0],
         NextStep(
             "run this command now as the table's owner. Schedule it daily, unless the watch or the relay "
             "does the maintenance. If the command cannot prune some old rows, it prints the reason",
             (outboxctl("prune"),),
         ),
+        explanation=tuple(signs[1:]),
     )
 
 
@@ -135,11 +137,11 @@ def _end_of_last_day(partitions: Iterable[str]) -> float:
     return max(ends)
 
 
-def _old_rows(facts: Facts, postgres: PostgresSample, outbox: OutboxSample) -> str | None:
+def _old_rows(facts: Facts, postgres: PostgresSample, outbox: OutboxSample) -> tuple[str, ...]:
     """Return a warning if a table has a row that should have been pruned days ago, or else None."""
     retention, status = facts.names.retention_seconds, facts.sample.reconciliation
     if retention is None or (status and (status.missing or status.unknown)):
-        return None  # such rows must be kept, and are reported by another verdict
+        return ()  # such rows must be kept, and are reported by another verdict
 
     ages = {f"{facts.names.table}_history": postgres.relay.history_seconds if postgres.relay else None}
     if not relayed(facts):  # a relay's outbox holds only rows that are not published yet
@@ -150,7 +152,8 @@ def _old_rows(facts: Facts, postgres: PostgresSample, outbox: OutboxSample) -> s
     for table, age in ages.items():
         if age is not None and age > limit:
             return (
-                f"old rows are not being pruned. Table {table} has a row that is {duration(age)} old, but "
-                f"outbox.retention is {duration(retention)}"
+                "old rows are not being pruned",
+                f"Table {table} has a row that is {duration(age)} old, but "
+                f"outbox.retention is {duration(retention)}",
             )
-    return None
+    return ()

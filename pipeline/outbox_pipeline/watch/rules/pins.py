@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import Finding, NextStep, Problem, Severity
 from outbox_connectors.shared.text.formatting import duration, size
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unchanged_seconds, unchanged_since
 from outbox_pipeline.watch.estimates.pins import oldest_writer
 from outbox_pipeline.watch.rules import (
-    Diagnosis,
     Effect,
     Setup,
     VerdictKind,
@@ -36,7 +35,7 @@ from outbox_pipeline.watch.verdict import End, SecondsLeft
     setups=Setup.ANY_SLOT,
     effect=Effect.WAL_GROWS,
 )
-def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
+def pinned_by_transaction(facts: Facts) -> Problem | None:
     """Report an open transaction that keeps the slot's `restart_lsn` from advancing.
 
     WAL then piles up even though events are being delivered, and restarting the connector does not
@@ -67,9 +66,9 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
         f" that has been open for {duration(transaction.seconds)}" if transaction.seconds is not None else ""
     )
     shown_bytes = max(pinned_bytes, facts.retained if is_end_near else 0)
-    return Diagnosis(
+    return Problem(
         f"a transaction{age} forces slot {slot.name} to keep {size(shown_bytes)} of WAL, and restarting the "
-        f"connector will not help. The WAL is held by {transaction.title}",
+        "connector will not help",
         look_at(transaction),
         evidence={
             "xid": transaction.xid,
@@ -81,11 +80,12 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
         },
         stalled=0.0,  # makes the finding critical if little time is left
         details=wal_figures(facts),
+        explanation=(f"The WAL is held by {transaction.title}",),
     )
 
 
 @rule_of("pinned_by_transaction", Setup.ANY_SLOT)
-def _slot_creation_waits(facts: Facts) -> Diagnosis | None:
+def _slot_creation_waits(facts: Facts) -> Problem | None:
     """Report a slot that is still being created, because it must wait for open transactions to finish.
 
     Only transactions that have written data delay the creation. Meanwhile, the slot is active and has no
@@ -100,19 +100,20 @@ def _slot_creation_waits(facts: Facts) -> Diagnosis | None:
     cause = f"slot {slot.name} is still being created, so nothing is delivered yet"
     writer = oldest_writer(postgres)
     if writer is None:
-        return Diagnosis(
+        return Problem(
             cause,
             NextStep(
                 "check again later. Slot creation waits for all open transactions that have written data"
             ),
         )
     age = f" that has been open for {duration(writer.seconds)}" if writer.seconds is not None else ""
-    return Diagnosis(
-        f"{cause}. Slot creation is waiting for a transaction{age}: {writer.title}",
+    return Problem(
+        f"{cause}",
         look_at(writer),
         evidence={"xid": writer.xid, "pid": writer.pid, "gid": writer.gid, "database": writer.database},
         stalled=facts.session_seconds,
         details=wal_figures(facts),
+        explanation=(f"Slot creation is waiting for a transaction{age}: {writer.title}",),
     )
 
 
@@ -135,7 +136,7 @@ def _pinned_bytes_limit(facts: Facts) -> int:
     setups=Setup.ANY_SLOT | Setup.RELAY,
     effect=Effect.WAL_GROWS,
 )
-def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
+def wal_kept_by_other_slot(facts: Facts) -> Problem | None:
     """Report another stalled slot that retains a lot of WAL.
 
     The slot is reported only if WAL retention is unlimited or the disk is filling up.
@@ -152,13 +153,15 @@ def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
     if severity is Severity.OK:
         return None
 
-    return Diagnosis(
-        f"{slot_title(other)} keeps {size(kept_bytes)} of WAL and is not advancing. A full disk would stop "
-        "every database on this server, including the database of this pipeline",
+    return Problem(
+        f"{slot_title(other)} keeps {size(kept_bytes)} of WAL and is not advancing",
         look_at_slot(other),
         evidence={"slot": other.name, "retained": kept_bytes, "pid": other.active_pid},
         severity=severity,
         details=(*disk_figures(facts, postgres), wal_limit(postgres, facts.sample.disk)),
+        explanation=(
+            "A full disk would stop every database on this server, including the database of this pipeline",
+        ),
     )
 
 
@@ -178,7 +181,7 @@ def _grows_unchecked(facts: Facts, postgres: PostgresSample, other: Slot) -> boo
     precedence=940,
     setups=Setup.ANY_SLOT,
 )
-def time_running_out(facts: Facts) -> Diagnosis | None:
+def time_running_out(facts: Facts) -> Problem | None:
     """Report that the slot will soon be invalidated or the disk will soon be full, and list likely causes.
 
     The rule applies only while WAL is piling up, because `facts.left` is None otherwise. Nothing is reported
@@ -188,16 +191,17 @@ def time_running_out(facts: Facts) -> Diagnosis | None:
     if slot is None or left is None or severity is Severity.OK:
         return None
 
-    explanation = "No cause was found"
+    explanation = ["No cause was found"]
     step = NextStep("see which slot keeps WAL", (outboxctl("slots"),))
     if causes := list(_likely_causes(facts, slot, left)):
-        explanation = "Likely cause: " + "; or ".join(cause for cause, _ in causes)
-        _, step = causes[0]
+        explanation = [f"Likely cause: {causes[0].summary}", *(f"or {other.summary}" for other in causes[1:])]
+        step = causes[0].next_step
 
     progress = "is falling behind" if facts.falls_behind else "is not advancing"
-    return Diagnosis(
-        f"slot {slot.name} {progress}, and its retained WAL is approaching the limit. {explanation}",
+    return Problem(
+        f"slot {slot.name} {progress}, and its retained WAL is approaching the limit",
         step,
+        explanation=tuple(explanation),
         evidence={"retained": facts.retained, "wal_rate": facts.wal_rate, "end": left.end.value},
         severity=severity,
         details=wal_figures(facts),
@@ -254,7 +258,7 @@ def without_explained(findings: list[Finding]) -> list[Finding]:
     ]
 
 
-def _likely_causes(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, NextStep]]:
+def _likely_causes(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[Problem]:
     """Yield the possible reasons why WAL piles up, each with a next step. Only the first step is shown."""
     postgres = facts.postgres
     if postgres is None:
@@ -262,22 +266,24 @@ def _likely_causes(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tupl
 
     if facts.sample.snapshot_session is not None:
         advice = "allow enough WAL space for the snapshot to finish. A restart would repeat the snapshot"
-        yield "the connector is taking a snapshot", NextStep(advice, (outboxctl("slots"),))
+        yield Problem("the connector is taking a snapshot", NextStep(advice, (outboxctl("slots"),)))
         return
 
     if (holder := facts.pin) is not None:
         age = f", open for {duration(holder.seconds)}" if holder.seconds is not None else ""
-        yield f"{holder.title}{age}", look_at(holder)
+        yield Problem(f"{holder.title}{age}", look_at(holder))
     if left.end is End.DISK and facts.other is not None:
-        yield slot_title(facts.other), look_at_slot(facts.other)
+        yield Problem(slot_title(facts.other), look_at_slot(facts.other))
     if not slot.active:
-        yield "nothing is reading the slot", look_at_connector("find out why the connector is not running")
+        yield Problem(
+            "nothing is reading the slot", look_at_connector("find out why the connector is not running")
+        )
     elif facts.falls_behind:
-        yield "changes are written faster than they are delivered", SPEED_UP
+        yield Problem("changes are written faster than they are delivered", SPEED_UP)
     elif facts.unconfirmed:
         eta = facts.eta
         when = f" (catching up would take {duration(eta)} at the present rate)" if eta is not None else ""
-        yield (
+        yield Problem(
             f"the slot's consumer (process {slot.active_pid}) has not confirmed {size(facts.unconfirmed)} "
             f"of WAL{when}, and its position has not moved for {duration(facts.confirmed_still)}",
             look_at_connector("read the worker's log"),

@@ -10,13 +10,13 @@ from dataclasses import replace
 
 from outbox_connectors.checks.codes import Trait, has_trait
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import NextStep
+from outbox_connectors.findings import Problem
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.task_failures import RESTART
 
 
-def missing_privilege(facts: Facts) -> tuple[str, NextStep] | None:
-    """Return a reason and a next step if the connector's role cannot replicate or read the snapshot tables.
+def missing_privilege(facts: Facts) -> Problem | None:
+    """Return the problem if the connector's role cannot replicate or read the snapshot tables.
 
     Otherwise, returns None. The check is skipped for an active slot and for a connector with an outbox.
     """
@@ -26,5 +26,6 @@ def missing_privilege(facts: Facts) -> tuple[str, NextStep] | None:
 
     for problem in facts.postgres.problems:
         if has_trait(problem, Trait.PRIVILEGE):
-            return problem.cause, replace(problem.next_step, commands=(*problem.next_step.commands, RESTART))
+            step = replace(problem.next_step, commands=(*problem.next_step.commands, RESTART))
+            return Problem.of(problem, next_step=step, severity=None)
     return None

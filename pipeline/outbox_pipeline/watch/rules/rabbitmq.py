@@ -3,19 +3,10 @@
 from __future__ import annotations
 
 from outbox_connectors.definition import RabbitMQ
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import Finding, NextStep, Problem, Severity
 from outbox_connectors.shared.text.formatting import count
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules import (
-    RELAY_WAITS,
-    Diagnosis,
-    Effect,
-    Setup,
-    VerdictKind,
-    relay,
-    rule_of,
-    since,
-)
+from outbox_pipeline.watch.rules import RELAY_WAITS, Effect, Setup, VerdictKind, relay, rule_of, since
 from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
 
 
@@ -29,7 +20,7 @@ from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
     effect=Effect.UNVERIFIED,
     explains=RELAY_WAITS,
 )
-def rabbitmq_unreachable(facts: Facts) -> Diagnosis | None:
+def rabbitmq_unreachable(facts: Facts) -> Problem | None:
     """Report that the broker does not respond or rejects the credentials.
 
     A single failed sample is not always enough; see `Facts.unreachable`.
@@ -38,7 +29,7 @@ def rabbitmq_unreachable(facts: Facts) -> Diagnosis | None:
     if unreachable is None:
         return None
     cause = unreachable.reason + since(facts.unreachable_seconds("rabbitmq"))
-    return relay.while_rows_wait(facts, cause, NextStep(unreachable.remedy))
+    return relay.while_rows_wait(facts, Problem(cause, NextStep(unreachable.remedy)))
 
 
 @VerdictKind(
@@ -51,7 +42,7 @@ def rabbitmq_unreachable(facts: Facts) -> Diagnosis | None:
     effect=Effect.UNVERIFIED,
     explains=RELAY_WAITS,
 )
-def rabbitmq_blocked(facts: Facts) -> Diagnosis | None:
+def rabbitmq_blocked(facts: Facts) -> Problem | None:
     """Report that the broker has stopped reading from publishers."""
     return relay.destination_fault(facts, "rabbitmq_blocked")
 
@@ -66,7 +57,7 @@ def rabbitmq_blocked(facts: Facts) -> Diagnosis | None:
     effect=Effect.UNVERIFIED,
     explains=RELAY_WAITS,
 )
-def exchange_unwritable(facts: Facts) -> Diagnosis | None:
+def exchange_unwritable(facts: Facts) -> Problem | None:
     """Report that the exchange, the permission to publish to it, or a queue of `relay.queues` is missing."""
     return relay.destination_fault(facts, "exchange_unwritable")
 
@@ -85,13 +76,13 @@ def queue_unbound(facts: Facts) -> Finding | None:
     precedence=428,
     setups=Setup.RELAY,
 )
-def events_unroutable(facts: Facts) -> Diagnosis | None:
+def events_unroutable(facts: Facts) -> Problem | None:
     """Report events that became dead letters because RabbitMQ could not route them to any queue."""
     relay_sample, destination = relay.seen(facts), facts.names.destination
     if relay_sample is None or not relay_sample.unroutable or destination.name != RabbitMQ.name:
         return None
     at_least = "at least " if relay_sample.dead_letters == DEAD_LETTERS_COUNTED else ""
-    return Diagnosis(
+    return Problem(
         f"RabbitMQ returned {at_least}{count(relay_sample.unroutable, 'event')} because no queue was bound "
         f"to exchange {dict(destination.parts)['exchange']} with a matching routing key",
         NextStep(

@@ -5,20 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 
-from outbox_connectors.findings import Detail, Finding, NextStep, Severity
+from outbox_connectors.findings import Detail, Finding, NextStep, Problem, Severity
 from outbox_connectors.shared.text.formatting import count, duration, number
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.watch.estimates.facts import SECOND_LOOK_SECONDS, Facts, rate
-from outbox_pipeline.watch.rules import (
-    Diagnosis,
-    Effect,
-    Setup,
-    VerdictKind,
-    delivery,
-    figures,
-    rule_of,
-    since,
-)
+from outbox_pipeline.watch.rules import Effect, Setup, VerdictKind, delivery, figures, rule_of, since
 from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, RelaySample
 
 START = outboxctl("relay")
@@ -66,7 +57,7 @@ def seen(facts: Facts) -> RelaySample | None:
     effect=Effect.UNVERIFIED,
     hides=_STEPS_OF_A_SWITCH,
 )
-def switch_unfinished(facts: Facts) -> Diagnosis | None:
+def switch_unfinished(facts: Facts) -> Problem | None:
     """Report an interrupted switch between connector and relay.
 
     A switch to the connector that is still in progress has the severity OK, or WARNING if events have been
@@ -78,9 +69,9 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     if relay.switching:
         cause = "another process is switching the outbox to the connector"
         if (relay.oldest_free_seconds or 0.0) < facts.thresholds.relay_behind:
-            return Diagnosis(cause, severity=Severity.OK)
+            return Problem(cause, severity=Severity.OK)
         step = NextStep("wait for the switch to finish. If it hangs, stop the process and run it again")
-        return Diagnosis(cause, step, severity=Severity.WARNING, details=(_backlog(relay),))
+        return Problem(cause, step, severity=Severity.WARNING, details=(_backlog(relay),))
 
     # `switch_begun` is set only by a switch to the connector.
     if relay.switch_begun and facts.slot is not None:
@@ -91,7 +82,7 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
         return None
 
     publisher = "connector" if to == "cdc" else "relay"
-    return Diagnosis(
+    return Problem(
         f"a switch of the outbox to the {publisher} was interrupted, so nothing is being published",
         NextStep("finish the switch", (outboxctl("switch --to {}", to),)),
         evidence={"slot": facts.slot is not None, "stored": relay.stored.publisher if relay.stored else None},
@@ -108,33 +99,37 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     setups=Setup.OUTBOX | Setup.RELAY,
     hides=_STEPS_OF_A_SWITCH,
 )
-def two_publishers(facts: Facts) -> Diagnosis | None:
+def two_publishers(facts: Facts) -> Problem | None:
     """Report that a slot was created, or the connector is not stopped, although the relay publishes."""
     relay, connect, names = seen(facts), facts.connect, facts.names
     if relay is None or relay.switching or relay.switch_begun:
         return None
 
     if facts.slot is not None and relay.slot_appeared(names.slot):
-        return Diagnosis(
+        return Problem(
             f"slot {names.slot} was created while the relay was publishing outbox {names.table}, so the "
-            f"relay stops publishing. Connector {names.connector} duplicates rows that the relay has "
-            "already published. It also skips the rows that were still unpublished when the slot was "
-            "created",
+            "relay stops publishing",
             NextStep(
                 "remove the published rows from the outbox and drop the slot, then start the relay again",
                 (outboxctl("switch --to relay"),),
             ),
             evidence={"workers": relay.workers, "slot_active": facts.slot.active},
             severity=Severity.WARNING if facts.slot.active and not relay.workers else Severity.CRITICAL,
+            explanation=(
+                f"Connector {names.connector} duplicates rows that the relay has already published",
+                "It also skips the rows that were still unpublished when the slot was created",
+            ),
         )
 
     if relayed(facts) and connect is not None and connect.state not in (None, "STOPPED"):
-        return Diagnosis(
-            f"the relay publishes outbox {names.table}, but connector {names.connector} is {connect.state}. "
-            "The connector creates a slot when its task starts, and then publishes the same rows",
+        return Problem(
+            f"the relay publishes outbox {names.table}, but connector {names.connector} is {connect.state}",
             NextStep("stop the connector", (outboxctl("connectors stop"),)),
             evidence={"connector_state": connect.state, "workers": relay.workers},
             severity=Severity.CRITICAL if connect.has_running_task else Severity.WARNING,
+            explanation=(
+                "The connector creates a slot when its task starts, and then publishes the same rows",
+            ),
         )
     return None
 
@@ -148,14 +143,14 @@ def two_publishers(facts: Facts) -> Diagnosis | None:
     setups=Setup.RELAY,
     effect=Effect.UNVERIFIED,
 )
-def relay_not_running(facts: Facts) -> Diagnosis | None:
+def relay_not_running(facts: Facts) -> Problem | None:
     relay = seen(facts)
     if relay is None or not relayed(facts) or relay.workers or relay.switching:
         return None
     if not _is_absence_confirmed(facts):
         return None
 
-    return Diagnosis(
+    return Problem(
         f"no relay worker is running, so outbox {facts.names.table} is not being published",
         NextStep(
             "start the relay with the same options as before, and keep it running as a service",
@@ -202,7 +197,7 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
     precedence=610,
     setups=Setup.RELAY,
 )
-def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
+def relay_stripe_unowned(facts: Facts) -> Problem | None:
     """Report stripes that have no worker although the relay is running.
 
     Workers need a moment to take over a stripe. The rule therefore applies only after a stripe has had no
@@ -221,7 +216,7 @@ def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
         return None
 
     have = "has" if relay.unowned == 1 else "have"
-    return Diagnosis(
+    return Problem(
         f"some events are not being published, because {relay.unowned} of {relay.stripes} stripes {have} no "
         f"worker{since(unowned_seconds)}, although {count(relay.workers, 'worker is', 'workers are')} "
         "running",
@@ -245,7 +240,7 @@ def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     setups=Setup.RELAY,
     effect=Effect.UNVERIFIED,
 )
-def relay_behind(facts: Facts) -> Diagnosis | None:
+def relay_behind(facts: Facts) -> Problem | None:
     """Report a running relay if its oldest publishable row is at least `thresholds.relay_behind` old."""
     relay = seen(facts)
     if relay is None or not relayed(facts) or not relay.workers:
@@ -254,32 +249,34 @@ def relay_behind(facts: Facts) -> Diagnosis | None:
     if oldest_seconds < facts.thresholds.relay_behind:
         return None
 
-    why, step = _why_behind(facts)
-    return Diagnosis(
-        f"the relay is running, but the oldest publishable event is {duration(oldest_seconds)} old: {why}",
-        step,
+    why = _why_behind(facts)
+    return Problem(
+        f"the relay is running, but the oldest publishable event is {duration(oldest_seconds)} old",
+        why.next_step,
+        reason=why.summary,
+        explanation=why.explanation,
         evidence={"oldest_free_seconds": oldest_seconds, "workers": relay.workers, "stripes": relay.stripes},
         severity=severity_by_wait(facts, relay),
     )
 
 
-def _why_behind(facts: Facts) -> tuple[str, NextStep]:
+def _why_behind(facts: Facts) -> Problem:
     """Return the likely reason why the relay is behind, and a next step.
 
     A reason supplied by the destination takes precedence. All other checks are specific to Kafka.
     """
-    if reason_and_step := facts.names.destination.why_behind:
-        return reason_and_step
+    if problem := facts.names.destination.why_behind:
+        return problem
 
     records_per_second = rate(facts.points, lambda point: point.produced)
     unreachable = facts.unreachable("kafka")
     if unreachable is not None:
-        return unreachable.reason, NextStep(unreachable.remedy or _START_BROKERS)
+        return Problem(unreachable.reason, NextStep(unreachable.remedy or _START_BROKERS))
 
     missing = facts.kafka.missing_topics if facts.kafka else ()
     if missing:
         topic = missing[0]
-        return (
+        return Problem(
             f"topic {topic} does not exist",
             NextStep(f"create topic {topic}; the relay resumes automatically"),
         )
@@ -288,18 +285,18 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
         incoming = ""
         if facts.insert_rate is not None:
             incoming = f"the outbox receives {number(facts.insert_rate)} rows/s and "
-        return (
+        return Problem(
             f"{incoming}Kafka receives {number(records_per_second)} records/s "
-            f"{figures.measured(facts.rate_seconds)}. Either events are late, or they are written with an "
-            "earlier occurred_at",
+            f"{figures.measured(facts.rate_seconds)}",
             NextStep(
                 "check the relay's log, because one topic or stripe may be failing. If there are no errors, "
                 "start another relay process. The processes share the stripes automatically. If the events "
                 "are backdated, this warning clears when the last one is published",
                 (START,),
             ),
+            explanation=("Either events are late, or they are written with an earlier occurred_at",),
         )
-    return (
+    return Problem(
         "no records are reaching Kafka",
         NextStep(
             "check the relay's log for a missing topic, a missing permission or a changed column. The relay "
@@ -317,23 +314,24 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
     setups=Setup.OUTBOX | Setup.RELAY,
     precedence_in={Setup.RELAY: 690},
 )
-def relay_dead_letters(facts: Facts) -> Diagnosis | None:
+def relay_dead_letters(facts: Facts) -> Problem | None:
     relay = seen(facts)
     if relay is None or not relay.dead_letters:
         return None
 
     at_least = "at least " if relay.dead_letters >= DEAD_LETTERS_COUNTED else ""
-    behind = ". Later events of the same aggregates are blocked" if relay.blocking else ""
-    return Diagnosis(
+    behind = "Later events of the same aggregates are blocked" if relay.blocking else ""
+    return Problem(
         f"{at_least}{count(relay.dead_letters, 'event')} of outbox {facts.names.table} could not be "
-        f"published to any {facts.names.destination.holder}{behind}",
+        f"published to any {facts.names.destination.holder}",
         NextStep("check why each event failed, then retry or discard the events", (LIST_DEAD_LETTERS,)),
         evidence={"dead_letters": relay.dead_letters, "blocking": relay.blocking},
+        explanation=(behind,),
     )
 
 
 @rule_of("kafka_unreachable", Setup.RELAY)
-def kafka_unreachable(facts: Facts) -> Diagnosis | None:
+def kafka_unreachable(facts: Facts) -> Problem | None:
     """Report that this process cannot reach Kafka, and whether the relay appears to be publishing."""
     unreachable, relay = facts.unreachable("kafka"), seen(facts)
     if unreachable is None:
@@ -346,27 +344,27 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
     if still_publishes:
         effect = "The relay is still publishing, so the connection problem affects only this command"
 
-    return Diagnosis(
-        f"{unreachable.reason}{since(facts.unreachable_seconds('kafka'))}. {effect}",
+    return Problem(
+        f"{unreachable.reason}{since(facts.unreachable_seconds('kafka'))}",
         NextStep(unreachable.remedy or _START_BROKERS),
         evidence={"seconds": facts.unreachable_seconds("kafka")},
+        explanation=(effect,),
         details=(_backlog(relay),),
         severity=Severity.WARNING if relay is None or still_publishes else severity_by_wait(facts, relay),
     )
 
 
-def while_rows_wait(facts: Facts, cause: str, next_step: NextStep) -> Diagnosis:
+def while_rows_wait(facts: Facts, problem: Problem) -> Problem:
     """Describe a fault that stops the relay. The severity depends on how long rows have been waiting."""
     relay_sample = seen(facts) or RelaySample()
-    return Diagnosis(
-        cause, next_step, details=(_backlog(relay_sample),), severity=severity_by_wait(facts, relay_sample)
-    )
+    severity, details = severity_by_wait(facts, relay_sample), (_backlog(relay_sample),)
+    return Problem.of(problem, severity=severity, details=details)
 
 
-def destination_fault(facts: Facts, key: str) -> Diagnosis | None:
+def destination_fault(facts: Facts, key: str) -> Problem | None:
     """Report the destination's problem `key`, which stops the relay. Return None if it is not present."""
     fault = next((fault for fault in facts.destination.faults if fault.code == key), None)
-    return while_rows_wait(facts, fault.cause, fault.next_step) if fault else None
+    return while_rows_wait(facts, fault) if fault else None
 
 
 def _backlog(relay: RelaySample | None) -> Detail:
@@ -383,7 +381,9 @@ def in_order(facts: Facts) -> Finding:
     relay = seen(facts)
     if relay is None:
         cause = "this server is a standby, so it cannot show whether the relay is publishing on the primary"
-        return Finding("unverified", Severity.WARNING, cause, NextStep("connect to the primary instead"))
+        return Finding(
+            cause, NextStep("connect to the primary instead"), code="unverified", severity=Severity.WARNING
+        )
 
     workers = count(relay.workers, "worker")
     if relay.stripes is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from outbox_connectors.findings import Detail, NextStep, Severity
+from outbox_connectors.findings import Detail, NextStep, Problem, Severity
 from outbox_connectors.shared.text.formatting import duration, number, size
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.servers.postgres import catalog
@@ -12,7 +12,6 @@ from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes
 from outbox_pipeline.watch.rules import (
     NO_KAFKA,
-    Diagnosis,
     Effect,
     Setup,
     VerdictKind,
@@ -49,7 +48,7 @@ ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confir
     setups=Setup.ANY_SLOT | Setup.RELAY,
     effect=Effect.UNVERIFIED,
 )
-def postgres_unreachable(facts: Facts) -> Diagnosis | None:
+def postgres_unreachable(facts: Facts) -> Problem | None:
     """Report that PostgreSQL did not respond. This starts as a warning, and becomes critical if it lasts.
 
     It stays a warning if the server rejects this client, or if records still arrive in Kafka.
@@ -61,10 +60,11 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     seconds = facts.unreachable_seconds("postgres")
     is_down = seconds >= facts.thresholds.stuck and not unreachable.refused and not facts.records_arrive
     subject = "outbox" if facts.names.destination.only_relay else "slot"
-    return Diagnosis(
-        f"{unreachable.reason}{since(seconds)}. As a result, the state of the {subject} is unknown",
+    return Problem(
+        f"{unreachable.reason}{since(seconds)}",
         NextStep(unreachable.remedy or "check that PostgreSQL is running"),
         severity=Severity.CRITICAL if is_down else Severity.WARNING,
+        explanation=(f"As a result, the state of the {subject} is unknown",),
     )
 
 
@@ -78,7 +78,7 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     effect=Effect.UNVERIFIED,
     explains=NO_KAFKA,
 )
-def kafka_unreachable(facts: Facts) -> Diagnosis | None:
+def kafka_unreachable(facts: Facts) -> Problem | None:
     """Report that this process cannot reach Kafka, and whether events are still being delivered.
 
     A single failed sample is not always enough; see `Facts.unreachable`. The duration alone never makes this
@@ -100,9 +100,10 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
             "either the brokers are down and nothing is delivered, or only this machine cannot reach them"
         )
 
-    return Diagnosis(
-        f"{effect}: {unreachable.reason}{since(seconds)}",
+    return Problem(
+        effect,
         NextStep(unreachable.remedy or "start the brokers; the connector resumes automatically"),
+        reason=unreachable.reason + since(seconds),
         evidence={"seconds": seconds},
         stalled=down_seconds(facts) if connector_down(facts) else 0.0,  # as severe as what it explains
         details=wal_figures(facts),
@@ -128,7 +129,7 @@ def still_delivers(facts: Facts) -> bool:
     precedence=900,
     setups=Setup.ANY_SLOT,
 )
-def wal_unbounded(facts: Facts) -> Diagnosis | None:
+def wal_unbounded(facts: Facts) -> Problem | None:
     """Report that max_slot_wal_keep_size is not set, even if the slot currently retains little WAL.
 
     Where the user cannot set it, this is reported only while the free disk space is unknown.
@@ -147,10 +148,10 @@ def wal_unbounded(facts: Facts) -> Diagnosis | None:
     else:
         return None  # `time_running_out` watches the disk
 
-    return Diagnosis(
-        "nothing limits the WAL that slots keep, so a stalled slot could fill the disk and stop "
-        f"PostgreSQL{_kept_most(facts)}",
+    return Problem(
+        "nothing limits the WAL that slots keep, so a stalled slot could fill the disk and stop PostgreSQL",
         step,
+        explanation=(_kept_most(facts),),
         evidence={
             "retained": facts.retained,
             "wal_status": slot.wal_status,
@@ -213,7 +214,7 @@ def _kept_most(facts: Facts) -> str:
     kept_bytes = retained_bytes(facts.postgres, facts.other)
     if facts.other is None or kept_bytes is None:
         return ""
-    return f". Currently, {slot_title(facts.other)} keeps {size(kept_bytes)} of WAL"
+    return f"Currently, {slot_title(facts.other)} keeps {size(kept_bytes)} of WAL"
 
 
 @VerdictKind(
@@ -224,7 +225,7 @@ def _kept_most(facts: Facts) -> str:
     precedence=860,
     setups=Setup.ANY_SLOT | Setup.RELAY,
 )
-def unexplained_wal(facts: Facts) -> Diagnosis | None:
+def unexplained_wal(facts: Facts) -> Problem | None:
     """Report a stalled archiver, or a pg_wal that is larger than the slots and settings can explain.
 
     One cause of a large pg_wal is an idle server that writes nothing but non-transactional logical messages.
@@ -243,18 +244,16 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
 
     if stalled_seconds >= facts.thresholds.archive_stalled or (is_large and server.archive_failing):
         problem = "fails" if server.archive_failing else "hangs, cannot be run or is not set"
-        cause = (
-            f"archive_command {problem}, so no WAL has been archived for {duration(stalled_seconds)}. The "
-            "server keeps all WAL until it is archived, regardless of max_slot_wal_keep_size"
-        )
+        cause = f"archive_command {problem}, so no WAL has been archived for {duration(stalled_seconds)}"
+        explanation = "The server keeps all WAL until it is archived, regardless of max_slot_wal_keep_size"
         step = NextStep(
             "fix archive_command; the server log shows why it fails",
             (psql("SELECT * FROM pg_stat_archiver"),),
         )
         severity = severity_by_time(facts.disk_forecast, severity, facts.thresholds)
     elif excess is not None and is_large:
-        cause = (
-            f"pg_wal holds {size(excess)} more than the slots, wal_keep_size and max_wal_size account for. "
+        cause = f"pg_wal holds {size(excess)} more than the slots, wal_keep_size and max_wal_size account for"
+        explanation = (
             "The cause may be a base backup, slow archiving, or an idle server that will not free its WAL "
             "until a transaction runs"
         )
@@ -275,7 +274,9 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
         "excess": excess,
         "archive_failing": server.archive_failing,
     }
-    return Diagnosis(cause, step, evidence, severity, details=disk_figures(facts, postgres))
+    return Problem(
+        cause, step, evidence, severity, explanation=(explanation,), details=disk_figures(facts, postgres)
+    )
 
 
 def _archiver_stalled_seconds(server: ServerSample) -> float:
@@ -316,7 +317,7 @@ def explained_bytes(postgres: PostgresSample) -> int | None:
     precedence=820,
     setups=Setup.OUTBOX | Setup.RELAY,
 )
-def outbox_not_vacuumable(facts: Facts) -> Diagnosis | None:
+def outbox_not_vacuumable(facts: Facts) -> Problem | None:
     """Report that the outbox has many dead rows because a transaction or slot is blocking vacuum."""
     postgres, limits = facts.postgres, facts.thresholds
     if postgres is None or postgres.outbox is None or postgres.server.in_recovery:
@@ -328,7 +329,6 @@ def outbox_not_vacuumable(facts: Facts) -> Diagnosis | None:
     holder = _vacuum_holder(facts, postgres)
     if holder is None:
         return None
-    title, step, evidence = holder
 
     rows = f"{outbox.dead:,} dead and {outbox.live:,} live"
     if outbox.bytes:  # it is 0 until the first vacuum
@@ -338,15 +338,16 @@ def outbox_not_vacuumable(facts: Facts) -> Diagnosis | None:
         ago = duration(outbox.autovacuum_seconds)
         details.append(Detail("autovacuum", f"ran {ago} ago, but could not remove the dead rows"))
 
-    return Diagnosis(
-        f"vacuum cannot remove the dead rows of {table(facts.names.table)}. Cleanup is blocked by {title}",
-        step,
-        evidence={"dead": outbox.dead, "live": outbox.live, "bytes": outbox.bytes, **evidence},
+    return Problem(
+        f"vacuum cannot remove the dead rows of {table(facts.names.table)}",
+        holder.next_step,
+        evidence={"dead": outbox.dead, "live": outbox.live, "bytes": outbox.bytes, **holder.evidence},
         details=tuple(details),
+        explanation=(f"Cleanup is blocked by {holder.summary}",),
     )
 
 
-def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextStep, dict[str, object]] | None:
+def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> Problem | None:
     """Find the oldest transaction or slot that prevents vacuum from removing the outbox's dead rows.
 
     Returns (description, next step, evidence), or None if nothing prevents it.
@@ -375,13 +376,13 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
         step = NextStep(
             "cancel the long-running query on that standby, or drop the slot if the standby is gone"
         )
-        return title, step, {"slot": oldest.name, "xmin_age": age}
+        return Problem(title, step, {"slot": oldest.name, "xmin_age": age})
 
     title = oldest.title
     if oldest.seconds is not None:
         title = f"a transaction that has been open for {duration(oldest.seconds)}: {title}"
     evidence: dict[str, object] = {"gid": oldest.gid} if oldest.gid else {"pid": oldest.pid, "xmin_age": age}
-    return title, look_at(oldest), evidence
+    return Problem(title, look_at(oldest), evidence)
 
 
 def _has_old_xmin(facts: Facts, slot: Slot) -> bool:
@@ -406,7 +407,7 @@ def _has_old_xmin(facts: Facts, slot: Slot) -> bool:
     precedence=840,
     setups=Setup.ANY_SLOT,
 )
-def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
+def catalog_xmin_old(facts: Facts) -> Problem | None:
     """Report that the slot's catalog_xmin is very old.
 
     If an open transaction is also very old, the next step is to inspect that transaction. Otherwise, it is to
@@ -430,13 +431,15 @@ def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
             "check the connector, because catalog_xmin is released only when the slot is consumed or dropped"
         )
 
-    return Diagnosis(
-        f"the catalog_xmin of slot {slot.name} is {number(age / 1000000.0)} million transactions old. As a "
-        "result, the system catalogs bloat, query plans get worse, and PostgreSQL eventually stops to "
-        "avoid wraparound",
+    return Problem(
+        f"the catalog_xmin of slot {slot.name} is {number(age / 1000000.0)} million transactions old",
         step,
         evidence={"catalog_xmin_age": age},
         severity=Severity.CRITICAL if age >= limits.catalog_xmin_critical else Severity.WARNING,
+        explanation=(
+            "As a result, the system catalogs bloat, query plans get worse, and PostgreSQL eventually stops "
+            "to avoid wraparound",
+        ),
     )
 
 
@@ -448,7 +451,7 @@ def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
     precedence=920,
     setups=Setup.ANY_SLOT | Setup.RELAY,
 )
-def slots_nearly_full(facts: Facts) -> Diagnosis | None:
+def slots_nearly_full(facts: Facts) -> Problem | None:
     """Report that nearly all replication slots are in use, unless only one slot exists."""
     postgres = facts.postgres
     if postgres is None:
@@ -458,14 +461,15 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
         return None
 
     idle = [slot.name for slot in postgres.slots if not slot.active and slot.name != facts.names.slot]
-    example = f". Unused slots: {', '.join(sorted(idle)[:5])}" if idle else ""
-    return Diagnosis(
-        f"{used} of {limit} replication slots are in use (max_replication_slots){example}",
+    example = f"Unused slots: {', '.join(sorted(idle)[:5])}" if idle else ""
+    return Problem(
+        f"{used} of {limit} replication slots are in use (max_replication_slots)",
         NextStep(
             "drop an unused slot, but only after its owner confirms that it is no longer needed",
             (outboxctl("slots"),),
         ),
         evidence={"used": used, "max_replication_slots": limit},
+        explanation=(example,),
         is_precaution=True,
     )
 
@@ -478,7 +482,7 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
     precedence=570,
     setups=Setup.ANY_SLOT,
 )
-def failover_not_ready(facts: Facts) -> Diagnosis | None:
+def failover_not_ready(facts: Facts) -> Problem | None:
     """Report a slot that would not survive a failover, or that is blocked by a disconnected standby.
 
     Failover slots require PostgreSQL 17 or later. On a standby, the rule checks the standby's copy of the
@@ -497,9 +501,8 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
         listed, them = f"slot {absent[0]} is", "it"
         if len(absent) > 1:
             listed, them = f"slots {', '.join(absent)} are", "them"
-        return Diagnosis(
-            f"{listed} listed in synchronized_standby_slots, but no standby is connected to {them}. Failover "
-            f"slots, including {slot.name}, cannot send changes until a standby connects",
+        return Problem(
+            f"{listed} listed in synchronized_standby_slots, but no standby is connected to {them}",
             NextStep(
                 "start the standby, or remove its slot from synchronized_standby_slots and reload the "
                 "server configuration"
@@ -507,20 +510,23 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
             evidence={"waits_for": absent},
             stalled=facts.confirmed_still,  # makes the finding critical if this lasts, or time is short
             details=wal_figures(facts),
+            explanation=(
+                f"Failover slots, including {slot.name}, cannot send changes until a standby connects",
+            ),
         )
 
     if facts.names.failover and not slot.failover:
-        return Diagnosis(
-            f"slot {slot.name} was created without failover, so no standby keeps a copy. The slot will be "
-            "lost in a failover",
+        return Problem(
+            f"slot {slot.name} was created without failover, so no standby keeps a copy",
             NextStep("see how to enable failover for the slot", (outboxctl("plan"),)),
             evidence={"failover": slot.failover},
             is_precaution=True,
+            explanation=("The slot will be lost in a failover",),
         )
     return None
 
 
-def _standby_not_ready(facts: Facts, slot: Slot | None) -> Diagnosis | None:
+def _standby_not_ready(facts: Facts, slot: Slot | None) -> Problem | None:
     """Report why a standby's copy of the slot would not survive a promotion, or return None if it would.
 
     `slot` is the standby's slot with the same name as ours, or None if there is no such slot.
@@ -529,7 +535,7 @@ def _standby_not_ready(facts: Facts, slot: Slot | None) -> Diagnosis | None:
         return None
     if slot is not None and slot.temporary and not slot.lost:
         cause = f"this standby's copy of slot {slot.name} is not complete yet, and a promotion would drop it"
-        return Diagnosis(cause, NextStep("wait until the slot has advanced"))
+        return Problem(cause, NextStep("wait until the slot has advanced"))
 
     if slot is None:
         problem = f"this standby has no copy of slot {facts.names.slot}"
@@ -548,8 +554,9 @@ def _standby_not_ready(facts: Facts, slot: Slot | None) -> Diagnosis | None:
         step = NextStep(
             "drop the slot on the standby, so that it can be synchronized again", (drop_on_standby(slot),)
         )
-    return Diagnosis(
-        f"{problem}. If the standby is promoted now, the connector cannot resume from it",
+    return Problem(
+        f"{problem}",
         step,
         evidence={"slot": identifier(facts.names.slot), "synced": slot.synced if slot else None},
+        explanation=("If the standby is promoted now, the connector cannot resume from it",),
     )

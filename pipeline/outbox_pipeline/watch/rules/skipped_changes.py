@@ -12,7 +12,7 @@ from outbox_connectors import checks
 from outbox_connectors.checks.codes import Trait, has_trait
 from outbox_connectors.connector.config_view import passes_filters, understands_filters
 from outbox_connectors.definition import HEARTBEAT_SUFFIX
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import Finding, NextStep, Problem, Severity
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.database_checks.connector_checks import unpublished_tables
 from outbox_pipeline.servers.postgres.positions import RECOVER
@@ -20,7 +20,7 @@ from outbox_pipeline.servers.state.gap_table import Gap, described
 from outbox_pipeline.servers.state.scope import write_off_command
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.arrivals import scope_of
-from outbox_pipeline.watch.rules import Diagnosis, Setup, rule_of, slot
+from outbox_pipeline.watch.rules import Setup, rule_of, slot
 from outbox_pipeline.watch.rules.arrivals import NAMES_IN_EVIDENCE, NO_RECORDS, overdue
 from outbox_pipeline.watch.rules.next_steps import change_publication, identifier
 from outbox_pipeline.watch.rules.slot_and_offset import remembered
@@ -33,14 +33,14 @@ _SNAPSHOT_OR_ACCEPT = (
 
 
 @rule_of("events_missing", Setup.TABLES | Setup.UNKNOWN)
-def _gaps(facts: Facts) -> Diagnosis | None:
+def _gaps(facts: Facts) -> Problem | None:
     """Report the open gaps, unless the only evidence of a loss is the table statistics (NO_RECORDS)."""
     gaps = remembered(facts)
     return None if all(gap.code == NO_RECORDS for gap in gaps) else _diagnosis_of_gaps(facts, gaps)
 
 
 @rule_of("events_unknown", Setup.TABLES)
-def _earlier_changes_without_records(facts: Facts) -> Diagnosis | None:
+def _earlier_changes_without_records(facts: Facts) -> Problem | None:
     """Warn about an earlier loss that is suggested by the table statistics but has not been proven.
 
     While a table's changes are still overdue, a rule in `arrivals` reports the loss instead.
@@ -51,37 +51,40 @@ def _earlier_changes_without_records(facts: Facts) -> Diagnosis | None:
     return _diagnosis_of_gaps(facts, gaps)
 
 
-def _diagnosis_of_gaps(facts: Facts, gaps: tuple[Gap, ...]) -> Diagnosis:
+def _diagnosis_of_gaps(facts: Facts, gaps: tuple[Gap, ...]) -> Problem:
     """Describe the gaps and the tables with missing records, and suggest a command to write them off."""
     # The statistics also counted the rows lost in a gap. Include them, or they would be reported next.
     tables = [entry for entry in facts.arrivals.tables if entry.rows or entry.tally.due][:NAMES_IN_EVIDENCE]
     names = [entry.table.name for entry in tables]
     counted = (
-        f". Table statistics show changes to {some_of(names)} that have no record in Kafka" if names else ""
+        f"Table statistics show changes to {some_of(names)} that have no record in Kafka" if names else ""
     )
 
+    gaps_found = described(gaps)
     shown_at_ms = ceil(facts.sample.at * 1000)
     scope = [gap.scope for gap in gaps]
     scope += [scope_of(entry, shown_at_ms) for entry in tables]
-    return Diagnosis(
-        described(gaps) + counted,
+    return Problem(
+        gaps_found.summary,
         NextStep(_SNAPSHOT_OR_ACCEPT, (write_off_command(scope, "loss accepted"),)),
         {"gaps": [gap.document() for gap in gaps], "tables": names},
+        reason=gaps_found.reason,
+        explanation=(*gaps_found.explanation, counted),
     )
 
 
 @rule_of("table_not_published", Setup.TABLES)
-def _captured_tables(facts: Facts) -> Diagnosis | None:
+def _captured_tables(facts: Facts) -> Problem | None:
     """Report a table whose changes are skipped. This is only a warning if the table was never written to."""
     if facts.postgres is None or not facts.postgres.skipped or _publication_is_being_updated(facts):
         return None
 
     worst = max(facts.postgres.skipped, key=lambda skipped: bool(skipped.written))
-    return Diagnosis(
-        worst.finding.cause,
-        worst.finding.next_step,
-        {"finding": worst.finding.code, "tables": some_of(list(worst.written))},
-        Severity.CRITICAL if worst.written else Severity.WARNING,
+    return Finding.of(
+        worst.finding,
+        code=worst.finding.code,
+        severity=Severity.CRITICAL if worst.written else Severity.WARNING,
+        evidence={"finding": worst.finding.code, "tables": some_of(list(worst.written))},
     )
 
 
@@ -93,7 +96,7 @@ def _publication_is_being_updated(facts: Facts) -> bool:
 
 
 @rule_of("table_not_published", Setup.OUTBOX)
-def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
+def _partitions_of_the_outbox(facts: Facts) -> Problem | None:
     """Report outbox partitions that are published under their own names but excluded by the connector.
 
     Nothing is reported if the publication itself is at fault, or if the filters cannot be evaluated here.
@@ -111,19 +114,20 @@ def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
 
     publication = facts.names.publication
     via_root = f"ALTER PUBLICATION {identifier(publication)} SET (publish_via_partition_root = true)"
-    return Diagnosis(
+    return Problem(
         f"publication {publication} sends rows under their partition names, but the connector does not "
-        f"capture {some_of(missed)}. Rows in these partitions are skipped without any error",
+        f"capture {some_of(missed)}",
         NextStep(
             "unless the connector captures partitions by name, change the publication to use the parent "
             "table's name. Then publish the rows that were skipped",
             (change_publication(facts.names, via_root), RECOVER),
         ),
+        explanation=("Rows in these partitions are skipped without any error",),
     )
 
 
 @rule_of("table_not_published", Setup.OUTBOX)
-def _tables_beside_the_outbox(facts: Facts) -> Diagnosis | None:
+def _tables_beside_the_outbox(facts: Facts) -> Problem | None:
     """Warn about the connector's other tables, such as the outbox of a new tenant.
 
     This is never critical, because that would record a loss of the watched outbox's events.
@@ -134,7 +138,9 @@ def _tables_beside_the_outbox(facts: Facts) -> Diagnosis | None:
     own = {facts.names.table, facts.names.table + HEARTBEAT_SUFFIX}
     for problem in facts.postgres.problems:
         if not own.issuperset(unpublished_tables(problem)):
-            return Diagnosis(problem.cause, problem.next_step, {"finding": problem.code}, Severity.WARNING)
+            return Finding.of(
+                problem, code=problem.code, severity=Severity.WARNING, evidence={"finding": problem.code}
+            )
     return None
 
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from outbox_connectors.connector.config_view import FOLLOW_THE_SLOT
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import Detail, Finding, NextStep, Severity
+from outbox_connectors.findings import Detail, Finding, NextStep, Problem, Severity
 from outbox_connectors.shared.text.formatting import duration, size
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.database_checks.database_checks import LATE_PUBLICATION
@@ -24,10 +24,11 @@ from outbox_pipeline.servers.postgres.positions import (
     UNFINISHED_OFFSET,
     PositionCode,
 )
+from outbox_pipeline.servers.postgres.publication_faults import PublicationFault, faults_of
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules import NO_TASK, Diagnosis, Effect, Setup, VerdictKind
+from outbox_pipeline.watch.rules import NO_TASK, Effect, Setup, VerdictKind
 from outbox_pipeline.watch.rules.figures import TIME_LEFT, growth, wal_figures
 from outbox_pipeline.watch.rules.next_steps import (
     add_table,
@@ -65,7 +66,7 @@ _REASONS = {
     explains=NO_TASK,
     gap="slot {0.slot} was lost",
 )
-def slot_lost(facts: Facts) -> Diagnosis | None:
+def slot_lost(facts: Facts) -> Problem | None:
     """Report that PostgreSQL has invalidated the slot, with the reason and the last confirmed position."""
     slot, finding = facts.slot, position(facts, PositionCode.SLOT_LOST)
     if slot is None or finding is None:
@@ -75,12 +76,15 @@ def slot_lost(facts: Facts) -> Diagnosis | None:
     up_to = (
         "the slot's position" if slot.confirmed_lsn is None else f"position {lsn.text(slot.confirmed_lsn)}"
     )
-    return Diagnosis(
-        f"slot {slot.name} is lost ({reason}), because {meaning}. "
-        f"Events after {up_to} will be missing from Kafka until they are republished from the outbox table",
+    return Problem(
+        f"slot {slot.name} is lost ({reason}), because {meaning}",
         finding.next_step,
         evidence={"reason": reason, "wal_status": slot.wal_status, "confirmed_flush_lsn": slot.confirmed_lsn},
         severity=finding.severity,
+        explanation=(
+            f"Events after {up_to} will be missing from Kafka until they are republished from the outbox "
+            "table",
+        ),
     )
 
 
@@ -111,7 +115,7 @@ def _awaits_relay(facts: Facts) -> bool:
     explains=NO_TASK,
     gap="slot {0.slot} did not exist",
 )
-def slot_missing(facts: Facts) -> Diagnosis | None:
+def slot_missing(facts: Facts) -> Problem | None:
     """Report that the slot does not exist.
 
     No WAL is being retained. If the connector starts, it creates a new slot at the current WAL position.
@@ -122,7 +126,7 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
         return None
 
     if _awaits_relay(facts):
-        return Diagnosis(
+        return Problem(
             "no events are being published, because the relay has never run and there is no replication slot",
             NextStep(
                 sentence("start the relay. To use a connector instead, run {}", outboxctl("apply")),
@@ -133,14 +137,15 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     absence = f"slot {facts.names.slot} does not exist on this server"
     if seen_before(facts):
         absence += ", although it did a moment ago"
-    return Diagnosis(
-        f"{absence}. Events committed since the slot disappeared exist only in the outbox table",
+    return Problem(
+        f"{absence}",
         finding.next_step,
         evidence={
             "slots": [slot.name for slot in postgres.slots],
             "stored_offset": facts.connect.offset_lsn if facts.connect else None,
         },
         severity=finding.severity,
+        explanation=("Events committed since the slot disappeared exist only in the outbox table",),
     )
 
 
@@ -153,7 +158,7 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     setups=Setup.CONNECTOR,
     explains=NO_TASK,
 )
-def slot_foreign(facts: Facts) -> Diagnosis | None:
+def slot_foreign(facts: Facts) -> Problem | None:
     """Report a slot that has the expected name but cannot be used by the connector.
 
     The slot is unusable if it is physical or temporary, or if its plug-in or database differs from the
@@ -163,7 +168,7 @@ def slot_foreign(facts: Facts) -> Diagnosis | None:
     if slot is None or finding is None:
         return None
     evidence = {"kind": slot.kind, "plugin": slot.plugin, "database": slot.database}
-    return Diagnosis(finding.cause, finding.next_step, evidence=evidence, severity=finding.severity)
+    return Finding.of(finding, code=finding.code, evidence=evidence)
 
 
 @VerdictKind(
@@ -175,7 +180,7 @@ def slot_foreign(facts: Facts) -> Diagnosis | None:
     setups=Setup.ANY_SLOT,
     effect=Effect.STANDSTILL,
 )
-def slot_unreserved(facts: Facts) -> Diagnosis | None:
+def slot_unreserved(facts: Facts) -> Problem | None:
     """Report that the slot has exceeded its WAL limit but is not lost yet.
 
     PostgreSQL will invalidate the slot at the end of the next checkpoint. Until then, raising
@@ -194,7 +199,7 @@ def slot_unreserved(facts: Facts) -> Diagnosis | None:
     when = f"until the end of the next checkpoint, {_due(checkpoint_in_seconds)}"
     if facts.on_standby:
         when = "until this standby's next restartpoint, which may come at any time"
-    return Diagnosis(
+    return Problem(
         f"slot {slot.name} has exceeded {setting} ({size(allowed)}){_beyond(slot)} and is about to "
         "be lost, but can still be saved",
         limit_wal(
@@ -249,18 +254,17 @@ def _due(seconds: float) -> str:
     explains=NO_TASK | {"connector_flapping"},
     gap="publication {0.publication} was missing",
 )
-def publication_missing(facts: Facts) -> Diagnosis | None:
+def publication_missing(facts: Facts) -> Problem | None:
     """Report a publication that does not exist, or that is newer than some of the changes in the slot."""
     postgres, names = facts.postgres, facts.names
     if postgres is None or facts.read_elsewhere or _awaits_relay(facts):
         return None
     if postgres.publication is not None:
         late = next((problem for problem in postgres.problems if problem.code == LATE_PUBLICATION), None)
-        return (
-            Diagnosis(late.cause, late.next_step if names.capture is Capture.TABLES else RECOVERY)
-            if late
-            else None
-        )
+        if late is None:
+            return None
+        step = late.next_step if names.capture is Capture.TABLES else RECOVERY
+        return Problem.of(late, next_step=step, severity=None)
 
     if postgres.server.major >= 18:
         effect = (
@@ -268,13 +272,14 @@ def publication_missing(facts: Facts) -> Diagnosis | None:
         )
     else:
         effect = "As a result, the connector cannot read the slot and retries forever"
-    return Diagnosis(
-        f"publication {names.publication} does not exist in database {names.database}. {effect}",
+    return Problem(
+        f"publication {names.publication} does not exist in database {names.database}",
         NextStep(
             "create the publication again, then publish the rows that were skipped in the meantime",
             (APPLY, RECOVER),
         ),
         evidence={"server_version": postgres.server.version},
+        explanation=(effect,),
     )
 
 
@@ -289,12 +294,12 @@ def publication_missing(facts: Facts) -> Diagnosis | None:
     effect=Effect.UNVERIFIED,
     gap="table {0.table} was missing or renamed",
 )
-def table_missing(facts: Facts) -> Diagnosis | None:
+def table_missing(facts: Facts) -> Problem | None:
     """Report that the outbox table does not exist. Creating it is suggested only for a new installation."""
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.outbox is not None:
         return None
-    return Diagnosis(
+    return Problem(
         f"table {names.table} does not exist in database {names.database}, or was renamed",
         _find_table(names) if _was_set_up(facts, postgres) else SET_UP,
     )
@@ -323,7 +328,7 @@ def _find_table(names: WatchedNames) -> NextStep:
     precedence=300,
     gap="publication {0.publication} did not publish every row of {0.table}",
 )
-def table_not_published(facts: Facts) -> Diagnosis | None:
+def table_not_published(facts: Facts) -> Problem | None:
     """Return a finding if the PostgreSQL publication omits some or all inserts into the outbox.
 
     The omitted rows never reach Kafka, and no error is raised.
@@ -333,23 +338,24 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
         return None
 
     publication, name = postgres.publication, identifier(names.publication)
+    faults = faults_of(publication, names.table, wrong_filter=publication.row_filter)
     advice = "repair the publication, then publish the rows that were skipped"
-    if not publication.covers_table and postgres.outbox.unlogged:
+    if PublicationFault.NOT_COVERED in faults and postgres.outbox.unlogged:
         problem = f"table {names.table} is unlogged, so it cannot be in publication {names.publication}"
         repair = set_logged(names) if publication.all_tables else set_logged(names, add_table(names))
         advice += ". Choose a quiet time, because writes are blocked while the table is rewritten"
-    elif names.table in publication.excluded:
+    elif PublicationFault.EXCLUDED in faults:
         problem = f"table {names.table} is in the EXCEPT list of publication {names.publication}"
         repair = change_publication(names, publication.ending_exclusion(names.publication, [names.table]))
         advice += f". {catalog.REPLACES_EXCLUSIONS}"
-    elif not publication.covers_table:
+    elif PublicationFault.NOT_COVERED in faults:
         problem = f"table {names.table} is not in publication {names.publication}"
         repair = change_publication(names, add_table(names))
-    elif "insert" not in publication.operations:
+    elif PublicationFault.NO_INSERTS in faults:
         problem = f"publication {names.publication} does not publish inserts"
         operations = ", ".join(("insert", *publication.operations))  # other readers may need them
         repair = change_publication(names, f"ALTER PUBLICATION {name} SET (publish = {quoted(operations)})")
-    elif publication.row_filter:  # for a shard, this means that its filter is wrong or missing
+    elif PublicationFault.WRONG_FILTER in faults:
         problem = f"publication {names.publication} has a WHERE clause, so it publishes only some rows"
         if names.shard:
             problem = f"publication {names.publication} does not have the row filter of its shard"
@@ -359,9 +365,10 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
     else:
         return None
 
-    return Diagnosis(
-        f"{problem}. Rows written in the meantime are skipped without any error and never reach Kafka",
+    return Problem(
+        f"{problem}",
         NextStep(advice, (repair, RECOVER)),
+        explanation=("Rows written in the meantime are skipped without any error and never reach Kafka",),
     )
 
 
@@ -373,19 +380,17 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
     precedence=360,
     setups=Setup.CONNECTOR,
 )
-def history_diverged(facts: Facts) -> Diagnosis | None:
+def history_diverged(facts: Facts) -> Problem | None:
     """Report a stored offset that points into WAL which this server does not have, as after a restore."""
     finding = position(facts, PositionCode.HISTORY_DIVERGED)
     if finding is None or facts.connect is None or facts.postgres is None:
         return None
-    return Diagnosis(
-        f"connector {facts.names.connector}: {finding.cause}",
-        finding.next_step,
+    return replace(
+        finding.introduced(f"connector {facts.names.connector}: "),
         evidence={
             "stored_offset": facts.connect.offset_lsn,
             "wal_position": facts.postgres.server.wal_position,
         },
-        severity=finding.severity,
     )
 
 
@@ -399,7 +404,7 @@ def history_diverged(facts: Facts) -> Diagnosis | None:
     explains=NO_TASK,
     gap="the stored offset was older than the slot's oldest WAL",
 )
-def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
+def offset_behind_slot(facts: Facts) -> Problem | None:
     """Report that the slot no longer has the WAL at which the connector would resume.
 
     The message gives the slot's position from an earlier sample, if there is one (see `confirmed_before`).
@@ -414,25 +419,25 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
 
     strategy = (connect.config or {}).get("offset.mismatch.strategy")
     if strategy in FOLLOW_THE_SLOT and reader_passed_offset(facts):
-        return Diagnosis(
-            f"slot {slot.name} is ahead of the stored offset, as offset.mismatch.strategy={strategy} "
-            "allows. This is harmless if the connector only confirmed WAL that had no changes. If the slot "
-            "was recreated or read by another client, changes were skipped",
+        return Problem(
+            f"slot {slot.name} is ahead of the stored offset, as offset.mismatch.strategy={strategy} allows",
             NextStep(
                 "configure a heartbeat, which keeps the stored offset current. If the slot was recreated or "
                 f"read by another client, {finding.next_step.advice}"
             ),
             severity=Severity.WARNING,
+            explanation=(
+                "This is harmless if the connector only confirmed WAL that had no changes",
+                "If the slot was recreated or read by another client, changes were skipped",
+            ),
         )
 
     confirmed = confirmed_before(facts)
     if confirmed is None:
         confirmed = slot.confirmed_lsn or connect.offset_lsn
-    return Diagnosis(
+    return Problem(
         f"connector {facts.names.connector} will not start, because {size(confirmed - connect.offset_lsn)} "
-        f"of unread WAL is no longer available in slot {slot.name}. Either the slot was recreated, or "
-        "another client read from it. The connector has stored position "
-        f"{lsn.text(connect.offset_lsn)}, but the slot starts at {lsn.text(confirmed)}",
+        f"of unread WAL is no longer available in slot {slot.name}",
         finding.next_step,
         evidence={
             "stored_offset": connect.offset_lsn,
@@ -440,6 +445,11 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
             "restart_lsn": slot.restart_lsn,
         },
         severity=finding.severity,
+        explanation=(
+            "Either the slot was recreated, or another client read from it",
+            f"The connector has stored position {lsn.text(connect.offset_lsn)}, but the slot starts at "
+            f"{lsn.text(confirmed)}",
+        ),
     )
 
 
@@ -452,12 +462,11 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
     setups=Setup.CONNECTOR,
     explains=NO_TASK,
 )
-def offset_unreadable(facts: Facts) -> Diagnosis | None:
+def offset_unreadable(facts: Facts) -> Problem | None:
     finding = position(facts, PositionCode.OFFSET_UNREADABLE)
     if finding is None:
         return None
-    cause = f"connector {facts.names.connector}: {finding.cause}"
-    return Diagnosis(cause, finding.next_step, severity=finding.severity)
+    return finding.introduced(f"connector {facts.names.connector}: ")
 
 
 def others_are_live(facts: Facts) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import NextStep, Severity
+from outbox_connectors.findings import NextStep, Problem, Severity
 from outbox_connectors.shared.text.formatting import count, duration, size
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import outboxctl, sentence
@@ -19,15 +19,7 @@ from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.facts import Facts, unchanged_seconds
 from outbox_pipeline.watch.estimates.waiting_rows import LONGEST_DELAY_SECONDS
 from outbox_pipeline.watch.past.arrivals import TableArrivals
-from outbox_pipeline.watch.rules import (
-    NO_KAFKA,
-    Diagnosis,
-    Effect,
-    Setup,
-    VerdictKind,
-    arrivals,
-    delivery,
-)
+from outbox_pipeline.watch.rules import NO_KAFKA, Effect, Setup, VerdictKind, arrivals, delivery
 from outbox_pipeline.watch.rules.connector import is_frozen
 from outbox_pipeline.watch.rules.figures import wal_figures
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC, SPEED_UP
@@ -57,7 +49,7 @@ _CHECK_KAFKA = NextStep(
     effect=Effect.STANDSTILL,
     explains=NO_KAFKA,
 )
-def kafka_not_acking(facts: Facts) -> Diagnosis | None:
+def kafka_not_acking(facts: Facts) -> Problem | None:
     """Report a connector that holds the slot but does not confirm any of the waiting data.
 
     The stall must have lasted for `thresholds.stuck` seconds. The same limit applies to a snapshot that
@@ -83,21 +75,19 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
             return None  # unreachable only from here, or nothing to deliver
         if stalled < facts.thresholds.stuck:
             return None  # too early to tell; `kafka_unreachable` reports the outage
-        reason = f"Kafka is unreachable: {outage.reason}"
         step = NextStep("start the brokers; the connector resumes automatically")
+        reason = Problem(f"Kafka is unreachable: {outage.reason}", step)
     else:
         if stalled < facts.thresholds.stuck or not facts.undelivered:
             return None
-        reason, step = _why_not_taken(facts), _CHECK_KAFKA
-        if facts.names.capture is not Capture.OUTBOX:
-            reason, step = _without_outbox(facts)
+        reason = _why_not_taken(facts) if facts.names.capture is Capture.OUTBOX else _without_outbox(facts)
 
     written = facts.waiting.count
     rows = f", although {count(written, 'row was', 'rows were')} written" if written else ""
-    return Diagnosis(
-        f"the connector reads slot {slot.name} but has confirmed nothing for {duration(stalled)}{rows}. "
-        f"{reason}",
-        step,
+    return Problem(
+        f"the connector reads slot {slot.name} but has confirmed nothing for {duration(stalled)}{rows}",
+        reason.next_step,
+        explanation=reason.sentences,
         evidence={
             "stalled_seconds": stalled,
             "flush_lag": sender.flush_lag if sender else None,
@@ -158,7 +148,7 @@ def _snapshot_records(facts: Facts) -> int | None:
     return None if topics.unknown or topics.may_drop else facts.present.produced
 
 
-def _snapshot_stalled(facts: Facts) -> Diagnosis | None:
+def _snapshot_stalled(facts: Facts) -> Problem | None:
     """Report a snapshot that cannot send its records, or has sent none for `thresholds.stuck` seconds."""
     stalled = unchanged_seconds(facts.points, lambda point: point.snapshot_pid)
     if facts.present.produced is not None:
@@ -168,13 +158,13 @@ def _snapshot_stalled(facts: Facts) -> Diagnosis | None:
         return replace(explained, stalled=stalled)
     if _snapshot_records(facts) is None or stalled < facts.thresholds.stuck:
         return None
-    return Diagnosis(
-        f"the snapshot of connector {facts.names.connector} has sent no record for {duration(stalled)}. It "
-        "may be waiting for a lock, a slow query or Kafka",
+    return Problem(
+        f"the snapshot of connector {facts.names.connector} has sent no record for {duration(stalled)}",
         NextStep("look for the connector's sessions in pg_stat_activity, and check the worker's log"),
         evidence={"stalled_seconds": stalled},
         stalled=stalled,
         details=wal_figures(facts),
+        explanation=("It may be waiting for a lock, a slow query or Kafka",),
     )
 
 
@@ -200,7 +190,7 @@ def _rows_waiting(facts: Facts) -> int | None:
     return facts.waiting.count
 
 
-def _topic_missing(facts: Facts) -> Diagnosis | None:
+def _topic_missing(facts: Facts) -> Problem | None:
     """Report a missing topic that Connect will not create, even if no event is waiting for that topic yet.
 
     Connect does not create a topic in these cases, and its producer then waits forever (measured on 4.3.1):
@@ -222,18 +212,22 @@ def _topic_missing(facts: Facts) -> Diagnosis | None:
 
     others = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
     stalled = facts.unacknowledged_seconds
-    waits = f". The connector has confirmed nothing for {duration(stalled)}" if stalled >= 1 else ""
-    return Diagnosis(
-        f"topic {missing[0]}{others} does not exist. The next event for this topic will block Connect's "
-        f"producer forever, and all later events will wait behind it{waits}",
+    waits = f"The connector has confirmed nothing for {duration(stalled)}" if stalled >= 1 else ""
+    return Problem(
+        f"topic {missing[0]}{others} does not exist",
         RECREATE_TOPIC,
         evidence={"missing_topics": missing, "stalled_seconds": stalled},
         stalled=stalled,
         details=wal_figures(facts),
+        explanation=(
+            "The next event for this topic will block Connect's producer forever, and all later events will "
+            "wait behind it",
+            waits,
+        ),
     )
 
 
-def _topic_not_created(facts: Facts) -> Diagnosis | None:
+def _topic_not_created(facts: Facts) -> Problem | None:
     """Report that a connector without an outbox is waiting for a topic that is not created automatically.
 
     The task stays RUNNING, and stores no offset (measured on Debezium 2.7 with Kafka Connect 4.3).
@@ -254,29 +248,32 @@ def _topic_not_created(facts: Facts) -> Diagnosis | None:
     return uncreated_topics(facts, needed)
 
 
-def _tables_without_topic(facts: Facts, blocked: Sequence[TableArrivals]) -> Diagnosis | None:
+def _tables_without_topic(facts: Facts, blocked: Sequence[TableArrivals]) -> Problem | None:
     topics = sorted({topic for entry in blocked for topic in entry.table.topics})
     waited = [facts.sample.at - entry.awaited_at for entry in blocked if entry.awaited_at]
     stalled = max([facts.unacknowledged_seconds, *waited])
 
     if deleted := [topic for topic in topics if topic in facts.arrivals.ends]:
-        return Diagnosis(
-            f"topic {some_of(deleted)} has been deleted. Connect's producer waits for it as soon as its "
-            "table changes, which blocks all later changes",
+        return Problem(
+            f"topic {some_of(deleted)} has been deleted",
             NextStep("create the topic again. Its earlier records can be replaced only by a snapshot"),
             evidence={"missing_topics": topics},
             stalled=stalled,
             details=wal_figures(facts),
+            explanation=(
+                "Connect's producer waits for it as soon as its table changes, which blocks all later "
+                "changes",
+            ),
         )
 
     diagnosis = uncreated_topics(facts, topics)
     if diagnosis and not (waited or facts.waiting.count):
         unknown = "Either a change is already waiting for the topic, or the next one will"
-        diagnosis = replace(diagnosis, cause=f"{diagnosis.cause}. {unknown}")
+        diagnosis = diagnosis.explained(unknown)
     return diagnosis and replace(diagnosis, stalled=stalled)
 
 
-def uncreated_topics(facts: Facts, of_tables: Sequence[str]) -> Diagnosis | None:
+def uncreated_topics(facts: Facts, of_tables: Sequence[str]) -> Problem | None:
     """Report missing topics that Connect will not create: those in `of_tables`, and the heartbeat topic."""
     view = View((facts.connect.config if facts.connect else None) or {})
     if facts.kafka is None or view.creates_topics:
@@ -292,17 +289,17 @@ def uncreated_topics(facts: Facts, of_tables: Sequence[str]) -> Diagnosis | None
     condition = "With the current settings, neither the brokers nor Connect create topics, so"
     if facts.kafka.may_create_topics:
         condition = "Unless the brokers create topics on demand,"
-    return Diagnosis(
-        f"Kafka has no topic {some_of(missing)}. {condition} Connect's producer will wait forever, which "
-        "blocks all later changes",
+    return Problem(
+        f"Kafka has no topic {some_of(missing)}",
         NextStep(f"create each missing topic, or {LET_CONNECT_CREATE}"),
+        explanation=(f"{condition} Connect's producer will wait forever, which blocks all later changes",),
         evidence={"missing_topics": missing},
         stalled=facts.unacknowledged_seconds,
         details=wal_figures(facts),
     )
 
 
-def _snapshot_unsent(facts: Facts) -> Diagnosis | None:
+def _snapshot_unsent(facts: Facts) -> Problem | None:
     """Report a snapshot that has produced no records although the captured tables have rows.
 
     The caller must have checked that the snapshot has finished or has been running for a while. Kafka Connect
@@ -328,13 +325,15 @@ def _snapshot_unsent(facts: Facts) -> Diagnosis | None:
 
     # The topics of an outbox depend on its rows, so it is not known which of them Kafka should have.
     are_topics_seen = facts.kafka is not None and facts.names.capture is not Capture.OUTBOX
-    reason, step = _without_outbox(facts)
+    reason = _without_outbox(facts)
+    step = reason.next_step
     if not are_topics_seen and not view.creates_topics:
         advice = f"unless the brokers create topics on demand, {LET_CONNECT_CREATE}. Otherwise, {step.advice}"
         step = NextStep(advice)
-    return Diagnosis(
-        f"the connector has written no records, although there are rows in {some_of(unsent)}. {reason}",
+    return Problem(
+        f"the connector has written no records, although there are rows in {some_of(unsent)}",
         step,
+        explanation=reason.sentences,
         stalled=facts.unacknowledged_seconds,
         details=wal_figures(facts),
     )
@@ -358,34 +357,36 @@ def _tables_that_must_have_records(facts: Facts, view: View) -> list[str]:
     return [table.name for table in asked if not table.is_filtered and with_rows.intersection(table.oids)]
 
 
-def _why_not_taken(facts: Facts) -> str:
+def _why_not_taken(facts: Facts) -> Problem:
     """Explain why an outbox connector's records are not reaching Kafka: a missing topic, or likely causes."""
     missing = facts.kafka.missing_topics if facts.kafka else ()
     if missing:
-        return f"Topic {missing[0]} does not exist, and Connect's producer waits for it forever"
+        return Problem(
+            f"Topic {missing[0]} does not exist, and Connect's producer waits for it forever", _CHECK_KAFKA
+        )
 
     reason = (
         "Possible causes: a broker is down, a topic or an ACL is missing, a record is too large, or "
         "PostgreSQL is still decoding a large transaction"
     )
-    if facts.names.external:
-        reason += f". The connector may also be paused, or may not match the output of {outboxctl('render')}"
+    external = f"The connector may also be paused, or may not match the output of {outboxctl('render')}"
     # Measured on Debezium 3.2: a task that stops while Kafka is down keeps its connection to the slot.
-    return reason + ". Alternatively, a task that was stopped during an outage may still hold the slot"
+    holder = "Alternatively, a task that was stopped during an outage may still hold the slot"
+    return Problem(reason, _CHECK_KAFKA, explanation=(external if facts.names.external else "", holder))
 
 
-def _without_outbox(facts: Facts) -> tuple[str, NextStep]:
+def _without_outbox(facts: Facts) -> Problem:
     in_the_log = (
         "search the worker's log for the WARN and ERROR lines of this connector, which show the topic and "
         'the Kafka error. If the log contains "Failed to close source task", a stopped task still holds '
         f"the slot. In that case, {_RESTART_WORKER}"
     )
     if facts.kafka is None:
-        return (
+        return Problem(
             "Kafka was not checked, so a missing topic or a broker that is down cannot be ruled out",
             NextStep(f"set OUTBOX_KAFKA_BOOTSTRAP to the brokers' address and try again, or {in_the_log}"),
         )
-    return (
+    return Problem(
         "The brokers are responding and the task has not failed, so only the worker's log can show "
         "whether the task is waiting for Kafka or discards the changes",
         NextStep(f"{in_the_log}. If the log shows nothing, {arrivals.CHECK_FILTERS}"),
@@ -407,7 +408,7 @@ def sending_heartbeats(facts: Facts) -> bool:
     precedence_in={Setup.UNKNOWN: 695},
     effect=Effect.WAL_GROWS,
 )
-def heartbeat_missing(facts: Facts) -> Diagnosis | None:
+def heartbeat_missing(facts: Facts) -> Problem | None:
     """Report that WAL is piling up because the outbox is idle and no heartbeat advances the slot.
 
     For a connector without an outbox, the rule applies when the captured tables are idle. A missing or
@@ -416,11 +417,9 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
     """
     slot = facts.slot
     if table := facts.sample.lost_heartbeat_table:
-        cause = (
-            f"table {table} is missing or is not in publication {facts.names.publication}. Without this "
-            "heartbeat table, the slot cannot advance while the outbox is idle"
-        )
-        return Diagnosis(cause, SET_UP, stalled=0.0, details=wal_figures(facts))
+        cause = f"table {table} is missing or is not in publication {facts.names.publication}"
+        explanation = ("Without this heartbeat table, the slot cannot advance while the outbox is idle",)
+        return Problem(cause, SET_UP, stalled=0.0, details=wal_figures(facts), explanation=explanation)
 
     if slot is None or not slot.active or facts.unconfirmed is None or is_frozen(facts):
         return None
@@ -444,17 +443,18 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
         no_heartbeat = "no heartbeat is arriving"
 
     quiet = "the outbox is" if facts.names.capture is Capture.OUTBOX else "the captured tables are"
-    why = f"{quiet} idle and {no_heartbeat}"
+    why, also = f"{quiet} idle and {no_heartbeat}", ""
     outlook = "Other tables or databases keep writing WAL, which the slot retains until the next event"
     if _has_changes_without_progress(facts):
-        why = f"the connector has confirmed none of the latest changes. In addition, {no_heartbeat}"
+        why, also = "the connector has confirmed none of the latest changes", f"In addition, {no_heartbeat}"
         outlook = "Unless the connector is configured to exclude those changes, check the worker's log"
     if facts.on_standby:
         outlook = "Kafka may also be rejecting all records, which cannot be ruled out on a standby"
 
-    return Diagnosis(
-        f"slot {slot.name} is not advancing, because {why}. {outlook}",
+    return Problem(
+        f"slot {slot.name} is not advancing, because {why}",
         _heartbeat_step(facts),
+        explanation=(also, outlook),
         evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "heartbeat_senders": 0},
         stalled=0.0,
         details=wal_figures(facts),
@@ -568,7 +568,7 @@ def _without_heartbeat_sender(facts: Facts) -> NextStep:
     precedence=1060,
     setups=Setup.CONNECTOR,
 )
-def catching_up(facts: Facts) -> Diagnosis | None:
+def catching_up(facts: Facts) -> Problem | None:
     """Report a backlog of WAL in an active slot. It is a warning only if it keeps growing.
 
     A much smaller backlog is reported if the connector is known to be behind, or if the slot was inactive or
@@ -581,11 +581,9 @@ def catching_up(facts: Facts) -> Diagnosis | None:
     backlog = f"{size(facts.undelivered)} of WAL"
     evidence = {"drain_rate": facts.drain_rate, "wal_rate": facts.wal_rate}
     if facts.falls_behind:
-        cause = (
-            f"the connector is falling behind, with a backlog of {backlog}. The backlog is growing, because "
-            "changes are written faster than they are delivered"
-        )
-        return Diagnosis(cause, SPEED_UP, evidence, Severity.WARNING)
+        cause = f"the connector is falling behind, with a backlog of {backlog}"
+        explanation = ("The backlog is growing, because changes are written faster than they are delivered",)
+        return Problem(cause, SPEED_UP, evidence, Severity.WARNING, explanation=explanation)
 
     recent = (point for point in facts.past if facts.sample.at - point.at < 120)
     came_back = any(point.pid is None or point.unreachable for point in recent)
@@ -594,16 +592,15 @@ def catching_up(facts: Facts) -> Diagnosis | None:
         return None
 
     cause = f"the connector is working through a backlog of {backlog}"
+    doubt = ""
     if facts.eta is not None:
         cause += f" and should finish in {duration(facts.eta)}"
     elif facts.drain_rate or _is_behind(facts):
-        cause += ". It is not known when it will finish"
+        doubt = "It is not known when it will finish"
     else:
-        cause = (
-            f"the connector has not confirmed {backlog} yet. This is either a backlog, or WAL that will be "
-            "confirmed at a later offset flush"
-        )
-    return Diagnosis(cause, evidence=evidence)
+        cause = f"the connector has not confirmed {backlog} yet"
+        doubt = "This is either a backlog, or WAL that will be confirmed at a later offset flush"
+    return Problem(cause, evidence=evidence, explanation=(doubt,))
 
 
 def _is_behind(facts: Facts) -> bool:

@@ -10,13 +10,12 @@ from functools import partial
 
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import Detail, Finding, NextStep, Severity
+from outbox_connectors.findings import Detail, Finding, NextStep, Problem, Severity
 from outbox_connectors.shared.text.formatting import duration, size
 from outbox_pipeline.servers.postgres.positions import show_slot
 from outbox_pipeline.servers.postgres.shell_commands import NEW_SNAPSHOT
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import (
-    Diagnosis,
     Setup,
     VerdictKind,
     arrivals,
@@ -37,19 +36,17 @@ from outbox_pipeline.watch.rules.slot_and_offset import (
 
 
 @rule_of("slot_lost", Setup.TABLES | Setup.UNKNOWN)
-def _slot_lost(facts: Facts) -> Diagnosis | None:
+def _slot_lost(facts: Facts) -> Problem | None:
     if facts.slot is None or not facts.slot.lost:
         return None
     reason, meaning = slot.loss_of(facts.slot)
-    cause = (
-        f"slot {facts.names.slot} is lost ({reason}), because {meaning}. Changes after the slot's position "
-        "will not be delivered"
-    )
-    return Diagnosis(cause, NEW_SNAPSHOT, {"reason": reason})
+    cause = f"slot {facts.names.slot} is lost ({reason}), because {meaning}"
+    explanation = ("Changes after the slot's position will not be delivered",)
+    return Problem(cause, NEW_SNAPSHOT, {"reason": reason}, explanation=explanation)
 
 
 @rule_of("slot_missing", Setup.TABLES | Setup.UNKNOWN)
-def _slot_missing(facts: Facts) -> Diagnosis | None:
+def _slot_missing(facts: Facts) -> Problem | None:
     """Report that the slot does not exist: either it has not been created yet, or it has disappeared."""
     if facts.slot is not None or facts.postgres is None or facts.read_elsewhere:
         return None
@@ -64,9 +61,10 @@ def _slot_missing(facts: Facts) -> Diagnosis | None:
     if connect and connect.offset_known and connect.offset_lsn is None and not seen_before(facts):
         cause = f"slot {facts.names.slot} does not exist, and no offset is stored"
         if obstacle := connector.why_it_cannot_start(facts):
-            why, step = obstacle
-            return Diagnosis(f"{cause}: {why}", step)
-        return Diagnosis(
+            return Problem(
+                cause, obstacle.next_step, reason=obstacle.sentences[0], explanation=obstacle.explanation
+            )
+        return Problem(
             f"{cause}: the connector has not created the slot yet",
             NextStep("if this persists, check the worker's log"),
             severity=Severity.WARNING,
@@ -79,7 +77,7 @@ def _slot_missing(facts: Facts) -> Diagnosis | None:
         f"{NEW_SNAPSHOT.advice}"
     )
     evidence = {"slots": [slot.name for slot in facts.postgres.slots]}
-    return Diagnosis(cause, step, evidence)
+    return Problem(cause, step, evidence)
 
 
 @rule_of("publication_missing", Setup.TABLES)
@@ -101,21 +99,22 @@ def publication_missing(facts: Facts) -> Finding | None:
     precedence=1040,
     setups=Setup.CONNECTOR,
 )
-def snapshot_running(facts: Facts) -> Diagnosis | None:
+def snapshot_running(facts: Facts) -> Problem | None:
     """Report that the connector is taking an initial or incremental snapshot. This is not a problem."""
     session, name = facts.sample.snapshot_session, facts.names.connector
+    explanation: list[str] = []
     if session is not None:
         began = f" for {duration(session.seconds)}" if session.seconds is not None else ""
         cause = f"connector {name} has been taking a snapshot{began}, and will read the slot afterwards"
         if facts.present.produced is None:
-            cause += ". The snapshot's progress is not checked"
+            explanation.append("The snapshot's progress is not checked")
         if timeouts := connector.snapshot_timeouts(facts):
-            cause += f". Note that {timeouts.cause}"
+            explanation += timeouts.introduced("Note that ").sentences
     elif facts.connect is not None and facts.connect.incremental_snapshot:
         cause = f"connector {name} is taking an incremental snapshot, and reads the slot at the same time"
     else:
         return None
-    return Diagnosis(cause, details=wal_figures(facts))
+    return Problem(cause, explanation=tuple(explanation), details=wal_figures(facts))
 
 
 def _reader_stalled(key: str, facts: Facts) -> Finding | None:
@@ -134,20 +133,22 @@ def _reader_stalled(key: str, facts: Facts) -> Finding | None:
         return None
 
     still = duration(facts.confirmed_still)
-    problem, advice = {
+    problem, sign, advice = {
         "connector_down": (
             "has no reader",
+            "",
             "start the program that reads the slot, or ask its owner whether the slot can be dropped. If the "
             "program runs on a schedule, this warning clears during each run",
         ),
         "kafka_not_acking": (
-            f"has confirmed nothing for {still}. Tables in the slot's database have changed in that time",
+            f"has confirmed nothing for {still}",
+            "Tables in the slot's database have changed in that time",
             "check the slot's reader. Either it cannot deliver changes, or it ignores those tables and has "
             "no heartbeat",
         ),
         "heartbeat_missing": (
-            f"has confirmed nothing for {still}. The slot's database is idle, while other databases are "
-            "writing WAL",
+            f"has confirmed nothing for {still}",
+            "The slot's database is idle, while other databases are writing WAL",
             "configure the slot's reader with a heartbeat that writes to this database",
         ),
     }[key]
@@ -157,7 +158,15 @@ def _reader_stalled(key: str, facts: Facts) -> Finding | None:
     if facts.slot.kind == "physical":
         step = look_at_slot(facts.slot)
     severity = urgency(facts, Severity.WARNING)
-    return replace(finding, severity=severity, cause=cause, next_step=step, details=wal_figures(facts))
+    return replace(
+        finding,
+        severity=severity,
+        summary=cause,
+        reason="",
+        explanation=(sign,),
+        next_step=step,
+        details=wal_figures(facts),
+    )
 
 
 for _key in ("connector_down", "kafka_not_acking", "heartbeat_missing"):
@@ -170,14 +179,19 @@ def in_order(facts: Facts) -> Finding:
     if facts.unconfirmed is not None:
         flow.append(f"{size(facts.unconfirmed)} of WAL unconfirmed")
 
-    cause = (
-        "nothing is wrong with the slot. The delivery of individual changes cannot be verified, because they "
-        "have no event ids"
+    cause = "nothing is wrong with the slot"
+    explanation: tuple[str, ...] = (
+        "The delivery of individual changes cannot be verified, because they have no event ids",
     )
     evidence: dict[str, object] = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
     if facts.names.capture is Capture.TABLES:
-        summary, arrival_evidence = arrivals.summary(facts)
-        cause, evidence = f"no problem was found; {summary}", evidence | arrival_evidence
+        explanation, arrival_evidence = arrivals.summary(facts)
+        cause, evidence = "no problem was found", evidence | arrival_evidence
     return Finding(
-        "unverified", Severity.OK, cause, evidence=evidence, details=(Detail("traffic", ", ".join(flow)),)
+        cause,
+        explanation=explanation,
+        code="unverified",
+        severity=Severity.OK,
+        evidence=evidence,
+        details=(Detail("traffic", ", ".join(flow)),),
     )

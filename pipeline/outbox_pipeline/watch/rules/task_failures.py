@@ -1,22 +1,13 @@
-"""Identify the cause of a task failure from its stack trace, and suggest a fix. Performs no I/O.
-
-Each cause is recognized by the class and message of one exception in the chain. Kafka's and Debezium's
-messages are always in English. PostgreSQL's messages depend on lc_messages and have no SQLSTATE in the trace,
-so they are recognized only in English. A failed login can be recognized in any language, because newer
-versions of Debezium mark it as not retriable. The severity FATAL does not identify a cause, because a
-shutdown uses it too. The patterns are tested with the traces of real failures (Debezium 3.7 and 3.8, Kafka
-Connect 4.3 and 4.4, PostgreSQL 18 and 19).
-"""
+"""Explain the cause of a task failure, and suggest a fix. Performs no I/O."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from enum import StrEnum
+from dataclasses import dataclass, replace
 
 from outbox_connectors.definition import Capture
-from outbox_connectors.findings import NextStep
+from outbox_connectors.findings import NextStep, Problem
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.connect import answers
@@ -24,6 +15,10 @@ from outbox_pipeline.servers.plan import APPLY
 from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERY
 from outbox_pipeline.servers.postgres.providers import OWN_SERVER, Provider
 from outbox_pipeline.servers.postgres.shell_commands import psql
+from outbox_pipeline.watch.rules.failure_causes import (
+    FailureCause,
+    cause_of,
+)
 from outbox_pipeline.watch.rules.next_steps import add_table, change_publication, identifier, table
 from outbox_pipeline.watch.sources.sample import WatchedNames
 
@@ -48,159 +43,6 @@ _OF_THE_PUBLICATION = re.compile(
 _NAMES = re.compile(r"\[([^\]]*)\]")
 
 
-class FailureCause(StrEnum):
-    """Why a task failed."""
-
-    LOGIN = "login"
-    PRIVILEGE = "privilege"
-    NO_WAL_SENDER = "no_wal_sender"
-    NO_FREE_SLOT = "no_free_slot"
-    DATABASE_OUT_OF_REACH = "database_out_of_reach"
-    SHUTDOWN = "shutdown"
-    CONNECTION_LOST = "connection_lost"
-    TOO_MANY_CONNECTIONS = "too_many_connections"
-    TLS = "tls"
-    POOLER = "pooler"
-    CLASS_MISSING = "class_missing"
-    WAL_LEVEL = "wal_level"
-    PLUGIN_MISSING = "plugin_missing"
-    PUBLICATION_MISSING = "publication_missing"
-    PUBLICATION_OF_ALL_TABLES = "publication_of_all_tables"
-    NO_TABLE_TO_PUBLISH = "no_table_to_publish"
-    PUBLICATION_REFUSED = "publication_refused"
-    NOT_PROMOTED = "not_promoted"
-    OFFSET_GONE = "offset_gone"
-    OFFSET_UNREADABLE = "offset_unreadable"
-    COLUMN_MISSING = "column_missing"
-    RECORD_REFUSED = "record_refused"
-    REQUEST_TOO_LARGE = "request_too_large"
-    RECORD_TOO_LARGE = "record_too_large"
-    OUT_OF_MEMORY = "out_of_memory"
-    TOPIC_RIGHT = "topic_right"
-    CLUSTER_RIGHT = "cluster_right"
-    TRANSACTION_RIGHT = "transaction_right"
-    TRANSACTION_ABORTED = "transaction_aborted"
-    KAFKA_LOGIN = "kafka_login"
-    TOPIC_MISSING = "topic_missing"
-    TOPIC_CREATION = "topic_creation"
-    CONFIGURATION = "configuration"
-    UNKNOWN = "unknown"
-
-
-TOO_LARGE = (FailureCause.REQUEST_TOO_LARGE, FailureCause.RECORD_TOO_LARGE)
-
-
-@dataclass(frozen=True, slots=True)
-class FailurePattern:
-    """Regular expressions for the exception class and message that identify a failure cause."""
-
-    cause: FailureCause
-    exception: str
-    message: str = ""
-
-
-# The first pattern that matches any exception of the trace decides.
-PATTERNS = (
-    FailurePattern(FailureCause.OUT_OF_MEMORY, r"OutOfMemoryError"),
-    FailurePattern(FailureCause.REQUEST_TOO_LARGE, r"RecordTooLargeException", r"which is larger than \d+"),
-    FailurePattern(FailureCause.RECORD_TOO_LARGE, r"RecordTooLargeException"),
-    FailurePattern(FailureCause.POOLER, r"PSQLException", answers.NO_REPLICATION),
-    FailurePattern(FailureCause.CLASS_MISSING, r"ConfigException|ConnectException", answers.MISSING_CLASS),
-    FailurePattern(FailureCause.CLASS_MISSING, r"ClassNotFoundException"),
-    FailurePattern(FailureCause.NO_WAL_SENDER, r"PSQLException", r"max_wal_senders"),
-    FailurePattern(FailureCause.NO_FREE_SLOT, r"PSQLException", r"all replication slots are in use"),
-    FailurePattern(FailureCause.PRIVILEGE, r"PSQLException", r"permission denied|must be (owner|superuser)"),
-    FailurePattern(FailureCause.TOPIC_RIGHT, r"TopicAuthorizationException"),
-    FailurePattern(FailureCause.CLUSTER_RIGHT, r"ClusterAuthorizationException"),
-    FailurePattern(FailureCause.TRANSACTION_RIGHT, r"TransactionalIdAuthorizationException"),
-    # The leader's response contains the exception's message, but not its class.
-    FailurePattern(FailureCause.TRANSACTION_RIGHT, r"\w+", r"(?i)Transactional ?Id ?authorization"),
-    # After a timeout, a send raises the first, and a commit the second (Kafka 4) or the third (Kafka 3).
-    FailurePattern(
-        FailureCause.TRANSACTION_ABORTED,
-        r"InvalidProducerEpochException|InvalidTxnStateException|ProducerFencedException",
-    ),
-    FailurePattern(FailureCause.TOPIC_CREATION, r"ConnectException", r"^Unable to create topic"),
-    FailurePattern(
-        FailureCause.KAFKA_LOGIN,
-        r"SaslAuthenticationException|SslAuthenticationException|IllegalSaslStateException"
-        r"|UnsupportedSaslMechanismException",
-    ),
-    FailurePattern(FailureCause.TOPIC_MISSING, r"TimeoutException", r"^Topic .* not present in metadata"),
-    FailurePattern(FailureCause.TOPIC_MISSING, r"UnknownTopicOrPartitionException"),
-    FailurePattern(FailureCause.PUBLICATION_MISSING, r"ConnectException", r"^Publication autocreation is"),
-    FailurePattern(FailureCause.OFFSET_GONE, r"DebeziumException", r"no longer available on the server"),
-    FailurePattern(FailureCause.OFFSET_GONE, r"DebeziumException", r"has been invalidated by PostgreSQL"),
-    FailurePattern(
-        FailureCause.NOT_PROMOTED, r"PSQLException", r"cannot use replication slot .* for logical"
-    ),
-    FailurePattern(FailureCause.OFFSET_UNREADABLE, r"ClassCastException", r"cannot be cast to .*\bNumber\b"),
-    FailurePattern(
-        FailureCause.WAL_LEVEL,
-        r"P?SQLException|DebeziumException",
-        r"requires \W?wal_level|wal_level property",
-    ),
-    FailurePattern(
-        FailureCause.PLUGIN_MISSING,
-        r"PSQLException",
-        r'(could not access file|library) "(decoderbufs|wal2json)"',
-    ),
-    FailurePattern(
-        FailureCause.SHUTDOWN,
-        r"PSQLException",
-        r"the database system is |terminating connection (due to administrator command"
-        r"|due to unexpected postmaster exit|because of crash)",
-    ),
-    FailurePattern(
-        FailureCause.CONNECTION_LOST,
-        r"PSQLException",
-        r"connection failed when .*copy|^An I/O error occurred|connection has been closed"
-        r"|terminating (connection|walsender)",
-    ),
-    FailurePattern(
-        FailureCause.TOO_MANY_CONNECTIONS,
-        r"PSQLException",
-        r"too many (clients|connections)|remaining connection slots",
-    ),
-    FailurePattern(
-        FailureCause.DATABASE_OUT_OF_REACH,
-        r"ConnectException|SocketException|SocketTimeoutException|UnknownHostException"
-        r"|NoRouteToHostException|EOFException",
-        r"^(Connection (refused|reset|timed out)|Connect timed out|Read timed out|No route to host"
-        r"|Network is unreachable|Broken pipe|[\w.-]+$)",
-    ),
-    FailurePattern(FailureCause.DATABASE_OUT_OF_REACH, r"PSQLException", r"^Connection to .* refused"),
-    FailurePattern(
-        FailureCause.TLS,
-        r"PSQLException",
-        r"^(SSL error|The server does not support SSL|Could not \w+ SSL|The hostname .* not be verified)",
-    ),
-    FailurePattern(
-        FailureCause.LOGIN, r"ConnectException", r"^Non-retriable failure obtaining database encoding"
-    ),
-    FailurePattern(
-        FailureCause.LOGIN,
-        r"PSQLException",
-        r"authentication failed|pg_hba\.conf|is not permitted to log in|requires a valid client certificate"
-        r'|^The server requested .*authentication|^FATAL: (role|database) ".*" does not exist',
-    ),
-    FailurePattern(
-        FailureCause.PUBLICATION_OF_ALL_TABLES,
-        r"DebeziumException|PSQLException",
-        r"^A logical publication for all tables|is defined as FOR ALL TABLES",
-    ),
-    FailurePattern(FailureCause.NO_TABLE_TO_PUBLISH, r"DebeziumException", r"^No table filters found"),
-    FailurePattern(
-        FailureCause.PUBLICATION_REFUSED, r"ConnectException", r"^Unable to \w+ filtered publication"
-    ),
-    FailurePattern(FailureCause.COLUMN_MISSING, r"ConnectException", r"^Unable to find \w+ field "),
-    FailurePattern(FailureCause.COLUMN_MISSING, r"DataException", r" is not a valid field name"),
-    FailurePattern(FailureCause.RECORD_REFUSED, r"ConnectException", r"^Tolerance exceeded in error handler"),
-    FailurePattern(FailureCause.CONFIGURATION, r"ConfigException"),
-    FailurePattern(FailureCause.CONFIGURATION, r"DebeziumException", r"^Guardrail limit exceeded"),
-)
-
-
 @dataclass(frozen=True, slots=True)
 class FailureContext:
     """The pipeline details needed to suggest a fix for a failed task.
@@ -214,85 +56,61 @@ class FailureContext:
     config: Mapping[str, str] | None = None
     foreign: bool = False
     unlisted_topics: tuple[str, ...] = ()  # event topics that are not in kafka.aggregates
-    missing_privilege: tuple[str, NextStep] | None = None  # without an outbox: what the catalogs show
+    missing_privilege: Problem | None = None  # without an outbox: what the catalogs show
     provider: Provider = OWN_SERVER
 
 
-@dataclass(frozen=True, slots=True)
-class ExplainedFailure:
-    """The cause of a task failure, with an explanation and a suggested fix."""
-
-    cause: FailureCause
-    meaning: str
-    next_step: NextStep
-
-
-def cause_of(exceptions: Sequence[str]) -> FailureCause:
-    """Return the failure cause for a chain of exceptions, each given as `package.Class: message`."""
-    names_and_messages = [_parts(exception) for exception in exceptions]
-    for pattern in PATTERNS:
-        for name, message in names_and_messages:
-            if re.fullmatch(pattern.exception, name) and re.search(pattern.message, message):
-                return pattern.cause
-    return FailureCause.UNKNOWN
-
-
-def is_too_large(trace_line: str) -> bool:
-    """Return whether the innermost cause of a failure is an oversized record or a lack of memory.
-
-    The watch does not restart a task after such a failure.
-    """
-    return "RecordTooLargeException" in trace_line or "OutOfMemoryError" in trace_line
-
-
-def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFailure:
-    """Return the cause, explanation and suggested fix for a chain of exceptions.
+def explain(exceptions: Sequence[str], context: FailureContext) -> Problem:
+    """Explain a chain of exceptions, and suggest a fix. The evidence has the `FailureCause` as "failure".
 
     The texts come from _MEANINGS, or mostly from _WITHOUT_OUTBOX if the connector has no outbox. The
-    explanation may be empty. If `outboxctl apply` did not create the connector, the fix suggests `plan`
+    summary may be empty. If `outboxctl apply` did not create the connector, the fix suggests `plan`
     instead of `apply`.
     """
     cause, trace = cause_of(exceptions), "\n".join(exceptions)
     if cause is FailureCause.DATABASE_OUT_OF_REACH and "Tolerance exceeded in error handler" in trace:
-        meaning = "a converter or transformation cannot reach a server, such as a schema registry"
-        step = NextStep("first make sure that the worker can reach that server", (RESTART,))
-    elif cause is FailureCause.WAL_LEVEL and not context.provider.has_superuser:
-        meaning = _MEANINGS[cause][0]
-        step = NextStep(f"first, {context.provider.how_to_enable_decoding()}", (RESTART,))
-    elif context.names.capture is not Capture.OUTBOX and cause not in _OF_ANY_CONNECTOR:
-        meaning, step = _without_outbox(cause, trace, context)
-    elif cause is FailureCause.LOGIN and "pg_hba.conf" in trace and "authentication failed" not in trace:
-        meaning = "pg_hba.conf does not allow the connector's connection"
-        advice = (
-            "first allow the connection in pg_hba.conf and reload PostgreSQL, or correct the connector's "
-            "sslmode"
+        problem = Problem(
+            "a converter or transformation cannot reach a server, such as a schema registry",
+            NextStep("first make sure that the worker can reach that server", (RESTART,)),
         )
+    elif cause is FailureCause.WAL_LEVEL and not context.provider.has_superuser:
+        step = NextStep(f"first, {context.provider.how_to_enable_decoding()}", (RESTART,))
+        problem = replace(_MEANINGS[cause], next_step=step)
+    elif context.names.capture is not Capture.OUTBOX and cause not in _OF_ANY_CONNECTOR:
+        problem = _without_outbox(cause, trace, context)
+    elif cause is FailureCause.LOGIN and "pg_hba.conf" in trace and "authentication failed" not in trace:
+        where = "pg_hba.conf and reload PostgreSQL"
         if not context.provider.has_superuser:
-            advice = (
-                f"first allow the connection in the network settings of {context.provider.name}, or correct "
-                "the connector's sslmode"
-            )
-        step = NextStep(advice, (RESTART,))
+            where = f"the network settings of {context.provider.name}"
+        advice = f"first allow the connection in {where}, or correct the connector's sslmode"
+        problem = Problem(
+            "pg_hba.conf does not allow the connector's connection", NextStep(advice, (RESTART,))
+        )
     else:
-        meaning, step = _adjusted_meaning(cause, exceptions, context)
-    return ExplainedFailure(cause, meaning, step)
+        problem = _meaning(cause, exceptions, context)
+        problem = replace(problem, next_step=_adjusted_step(problem.next_step, cause, context))
+    return replace(problem, evidence={"failure": cause})
 
 
-def _adjusted_meaning(
-    cause: FailureCause, exceptions: Sequence[str], context: FailureContext
-) -> tuple[str, NextStep]:
-    """Return the explanation and the next step from _MEANINGS, adjusted to the pipeline."""
-    meaning, step = _MEANINGS.get(cause, _NOT_RECOGNIZED)
+def _meaning(cause: FailureCause, exceptions: Sequence[str], context: FailureContext) -> Problem:
+    """Return the entry of _MEANINGS, unless the trace or the pipeline shows something more specific."""
     if cause is FailureCause.COLUMN_MISSING and context.column_list:
-        meaning, step = _column_list(context.names)
-    elif cause is FailureCause.LOGIN and not context.names.sets_password:
+        return _column_list(context.names)
+    if cause is FailureCause.TOPIC_RIGHT:
+        return _topic_right(exceptions, context)
+    if cause is FailureCause.REQUEST_TOO_LARGE and not _limit_was_lowered(exceptions):
+        return Problem("", RECOVERY)
+    if cause is FailureCause.TOPIC_CREATION and any("InvalidTopicException" in one for one in exceptions):
+        return Problem("a row is routed to an invalid topic name", RECOVERY)
+    return _MEANINGS.get(cause, _NOT_RECOGNIZED)
+
+
+def _adjusted_step(step: NextStep, cause: FailureCause, context: FailureContext) -> NextStep:
+    """Adjust the usual next step to the pipeline."""
+    if cause is FailureCause.LOGIN and not context.names.sets_password:
         step = _password_step(context)
-    elif cause is FailureCause.TOPIC_RIGHT:
-        meaning, step = _topic_right(exceptions, context)
     elif cause in (FailureCause.CLUSTER_RIGHT, FailureCause.TRANSACTION_RIGHT):
         step = _grant_step(context, _acl_options(cause, context.names))
-    elif cause is FailureCause.REQUEST_TOO_LARGE and not _limit_was_lowered(exceptions):
-        meaning, step = "", RECOVERY
     elif cause is FailureCause.RECORD_TOO_LARGE and context.unlisted_topics:
         step = NextStep(
             "the apply command raises the size limit only for the aggregate types in kafka.aggregates, so "
@@ -300,10 +118,6 @@ def _adjusted_meaning(
             f"{', '.join(context.unlisted_topics[:_TOPICS_SHOWN])}",
             (APPLY,),
         )
-    elif cause is FailureCause.TOPIC_CREATION and any(
-        "InvalidTopicException" in exception for exception in exceptions
-    ):
-        meaning, step = "a row is routed to an invalid topic name", RECOVERY
     elif cause in (FailureCause.RECORD_REFUSED, FailureCause.UNKNOWN):
         step = NextStep(
             f"{step.advice}. If a row makes the task fail again, use the recover command to set it aside",
@@ -315,12 +129,12 @@ def _adjusted_meaning(
         )
 
     if context.foreign and APPLY in step.commands:
-        step = NextStep(
+        return NextStep(
             "review the changes first. The apply command did not create this connector, and would "
             "replace its configuration",
             (outboxctl("plan"),),
         )
-    return meaning, step
+    return step
 
 
 # For these causes, the next step works without an outbox or a definition file.
@@ -337,7 +151,7 @@ _OF_ANY_CONNECTOR = frozenset(
         FailureCause.TRANSACTION_ABORTED,
     )
 )
-_NOT_RECOGNIZED = (
+_NOT_RECOGNIZED = Problem(
     "",
     NextStep(
         "outboxctl does not recognize this failure. Find its cause in the error and in the worker's log, "
@@ -353,55 +167,87 @@ _CHECK_BROKERS = (
 )
 _NO_KAFKA_LOGIN = "Kafka rejects the credentials of the connector's producer, or the TLS handshake fails"
 # The meaning of a cause for a connector of ordinary tables, and what to do before its task is restarted.
-_WITHOUT_OUTBOX: Mapping[FailureCause, tuple[str, str]] = {
-    FailureCause.REQUEST_TOO_LARGE: (
+_WITHOUT_OUTBOX: Mapping[FailureCause, Problem] = {
+    FailureCause.REQUEST_TOO_LARGE: Problem(
         "a record exceeds the producer's size limit",
-        "first raise the connector's producer.override.max.request.size and the topic's max.message.bytes "
-        "above the size of the record, or exclude the large column with column.exclude.list",
+        NextStep(
+            "first raise the connector's producer.override.max.request.size and the topic's "
+            "max.message.bytes above the size of the record, or exclude the large column with "
+            "column.exclude.list",
+            (RESTART,),
+        ),
     ),
-    FailureCause.RECORD_TOO_LARGE: (
+    FailureCause.RECORD_TOO_LARGE: Problem(
         "a record exceeds a Kafka size limit",
-        "first raise the topic's max.message.bytes, or exclude the large column with column.exclude.list",
+        NextStep(
+            "first raise the topic's max.message.bytes, or exclude the large column with column.exclude.list",
+            (RESTART,),
+        ),
     ),
-    FailureCause.OUT_OF_MEMORY: (
-        "the worker has run out of memory. Its heap is too small for the load, or for one very large row",
-        f"{_LARGER_HEAP}. The properties max.queue.size.in.bytes and snapshot.fetch.size limit how much data "
-        "the connector holds in memory",
+    FailureCause.OUT_OF_MEMORY: Problem(
+        "the worker has run out of memory",
+        NextStep(
+            f"{_LARGER_HEAP}. The properties max.queue.size.in.bytes and snapshot.fetch.size limit how much "
+            "data the connector holds in memory",
+            (RESTART,),
+        ),
+        explanation=("Its heap is too small for the load, or for one very large row",),
     ),
-    FailureCause.TOPIC_CREATION: (
+    FailureCause.TOPIC_CREATION: Problem(
         "Connect could not create the topic",
-        "first create the topic manually, or set topic.creation.* to values that the brokers accept",
+        NextStep(
+            "first create the topic manually, or set topic.creation.* to values that the brokers accept",
+            (RESTART,),
+        ),
     ),
-    FailureCause.TOPIC_MISSING: (_NO_TOPIC, f"first create the topic. {_CHECK_BROKERS}"),
-    FailureCause.PRIVILEGE: (
+    FailureCause.TOPIC_MISSING: Problem(
+        _NO_TOPIC, NextStep(f"first create the topic. {_CHECK_BROKERS}", (RESTART,))
+    ),
+    FailureCause.PRIVILEGE: Problem(
         "the connector's role lacks a privilege",
-        "first grant the role in database.user the required privilege on the object mentioned in the error",
+        NextStep(
+            "first grant the role in database.user the required privilege on the object mentioned in the "
+            "error",
+            (RESTART,),
+        ),
     ),
-    FailureCause.LOGIN: (
+    FailureCause.LOGIN: Problem(
         "PostgreSQL rejects the connector's credentials",
-        "first correct database.user, database.password or database.dbname, or the server's pg_hba.conf",
+        NextStep(
+            "first correct database.user, database.password or database.dbname, or the server's pg_hba.conf",
+            (RESTART,),
+        ),
     ),
-    FailureCause.KAFKA_LOGIN: (
+    FailureCause.KAFKA_LOGIN: Problem(
         _NO_KAFKA_LOGIN,
-        "first correct the connector's producer.override.* settings or the worker's producer.* settings",
+        NextStep(
+            "first correct the connector's producer.override.* settings or the worker's producer.* settings",
+            (RESTART,),
+        ),
     ),
-    FailureCause.PUBLICATION_MISSING: (
+    FailureCause.PUBLICATION_MISSING: Problem(
         "the publication does not exist",
-        "first create the publication specified in publication.name, and include the captured tables. Each "
-        "table needs a primary key or a replica identity",
+        NextStep(
+            "first create the publication specified in publication.name, and include the captured tables. "
+            "Each table needs a primary key or a replica identity",
+            (RESTART,),
+        ),
     ),
-    FailureCause.COLUMN_MISSING: (
+    FailureCause.COLUMN_MISSING: Problem(
         "a transformation requires a field that a record does not have",
-        "first correct the field's name in transforms.*, or use a predicate to exclude such records from "
-        "the transformation",
+        NextStep(
+            "first correct the field's name in transforms.*, or use a predicate to exclude such records from "
+            "the transformation",
+            (RESTART,),
+        ),
     ),
-    FailureCause.RECORD_REFUSED: (
+    FailureCause.RECORD_REFUSED: Problem(
         "a converter or transformation rejects a record",
-        "first correct key.converter, value.converter or transforms.*",
+        NextStep("first correct key.converter, value.converter or transforms.*", (RESTART,)),
     ),
-    FailureCause.CONFIGURATION: (
+    FailureCause.CONFIGURATION: Problem(
         "the connector's configuration is not valid",
-        "first correct the property that the error mentions",
+        NextStep("first correct the property that the error mentions", (RESTART,)),
     ),
 }
 _REAPPLY = NextStep(
@@ -411,8 +257,8 @@ _CONFIGURATION = (
     "the connector's configuration does not match the outbox, or a row has values that outbox.add would "
     "reject"
 )
-_MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
-    FailureCause.LOGIN: (
+_MEANINGS: Mapping[FailureCause, Problem] = {
+    FailureCause.LOGIN: Problem(
         "PostgreSQL rejects the connector's credentials",
         NextStep(
             "restore the role and its password from the definition file. If the password was changed on "
@@ -420,16 +266,16 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             (APPLY,),
         ),
     ),
-    FailureCause.PRIVILEGE: ("the connector's role lacks a privilege", _REAPPLY),
-    FailureCause.DATABASE_OUT_OF_REACH: (
+    FailureCause.PRIVILEGE: Problem("the connector's role lacks a privilege", _REAPPLY),
+    FailureCause.DATABASE_OUT_OF_REACH: Problem(
         "the worker could not reach PostgreSQL and has stopped retrying",
         NextStep("first make sure that the worker can reach database.hostname and database.port", (RESTART,)),
     ),
-    FailureCause.NO_WAL_SENDER: (
+    FailureCause.NO_WAL_SENDER: Problem(
         "the server has reached its limit of replication connections",
         NextStep(f"first {FREE_A_WAL_SENDER}", (RESTART,)),
     ),
-    FailureCause.NO_FREE_SLOT: (
+    FailureCause.NO_FREE_SLOT: Problem(
         "the server already has as many slots as max_replication_slots allows",
         NextStep(
             sentence(
@@ -440,11 +286,11 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             (RESTART,),
         ),
     ),
-    FailureCause.SHUTDOWN: (
+    FailureCause.SHUTDOWN: Problem(
         "PostgreSQL was shut down or restarted, or an administrator ended the session",
         NextStep("restart the task once PostgreSQL accepts connections", (RESTART,)),
     ),
-    FailureCause.CONNECTION_LOST: (
+    FailureCause.CONNECTION_LOST: Problem(
         "the connection to PostgreSQL was lost",
         NextStep(
             "restart the task. If the failure happens again, look for a restart or a timeout in "
@@ -452,7 +298,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             (RESTART,),
         ),
     ),
-    FailureCause.TRANSACTION_ABORTED: (
+    FailureCause.TRANSACTION_ABORTED: Problem(
         "Kafka aborted the task's transaction, usually because it timed out",
         NextStep(
             "restart the task. If the failure happens again, check whether the worker pauses or is "
@@ -460,7 +306,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             (RESTART,),
         ),
     ),
-    FailureCause.TOO_MANY_CONNECTIONS: (
+    FailureCause.TOO_MANY_CONNECTIONS: Problem(
         "PostgreSQL has reached its connection limit",
         NextStep(
             "first close idle sessions, or raise max_connections or the CONNECTION LIMIT of the role or "
@@ -468,7 +314,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             (RESTART,),
         ),
     ),
-    FailureCause.TLS: (
+    FailureCause.TLS: Problem(
         "the worker cannot establish a TLS connection to PostgreSQL",
         NextStep(
             "first make sure that the server has a valid certificate for database.hostname, and that the "
@@ -476,19 +322,18 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             (RESTART,),
         ),
     ),
-    FailureCause.POOLER: (answers.POOLED_ADDRESS, NextStep(answers.USE_DIRECT_ADDRESS)),
-    FailureCause.CLASS_MISSING: (
-        "the worker cannot find a class that the connector needs",
-        NextStep(answers.INSTALL_CLASS),
+    FailureCause.POOLER: Problem(answers.POOLED_ADDRESS, NextStep(answers.USE_DIRECT_ADDRESS)),
+    FailureCause.CLASS_MISSING: Problem(
+        "the worker cannot find a class that the connector needs", NextStep(answers.INSTALL_CLASS)
     ),
-    FailureCause.WAL_LEVEL: (
+    FailureCause.WAL_LEVEL: Problem(
         "the server's wal_level is too low for logical decoding",
         NextStep(
             "run the following command as a superuser, restart PostgreSQL, and then restart the task",
             (psql("ALTER SYSTEM SET wal_level = logical"),),
         ),
     ),
-    FailureCause.PLUGIN_MISSING: (
+    FailureCause.PLUGIN_MISSING: Problem(
         "the connector's output plug-in is not installed or not allowed on the server",
         NextStep(
             'set plugin.name="pgoutput", which is part of PostgreSQL, and register the connector again. If '
@@ -496,7 +341,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
         ),
     ),
     # Debezium's own message suggests dropping the publication, which other connectors may be reading.
-    FailureCause.PUBLICATION_OF_ALL_TABLES: (
+    FailureCause.PUBLICATION_OF_ALL_TABLES: Problem(
         "the publication is defined as FOR ALL TABLES, so it cannot be filtered",
         NextStep(
             'first set publication.autocreate.mode="disabled". The connector then uses the publication as '
@@ -504,7 +349,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             (RESTART,),
         ),
     ),
-    FailureCause.NO_TABLE_TO_PUBLISH: (
+    FailureCause.NO_TABLE_TO_PUBLISH: Problem(
         "no table matches the connector's filters, so there is nothing to publish",
         NextStep(
             "first create the tables, or correct table.include.list. Each entry must have the form "
@@ -512,7 +357,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             (RESTART,),
         ),
     ),
-    FailureCause.PUBLICATION_REFUSED: (
+    FailureCause.PUBLICATION_REFUSED: Problem(
         "PostgreSQL could not add the selected tables to the publication",
         NextStep(
             "first exclude any table that the error mentions, or create the publication on the primary "
@@ -520,30 +365,31 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             (RESTART,),
         ),
     ),
-    FailureCause.PUBLICATION_MISSING: ("the publication was missing", _REAPPLY),
-    FailureCause.NOT_PROMOTED: (
+    FailureCause.PUBLICATION_MISSING: Problem("the publication was missing", _REAPPLY),
+    FailureCause.NOT_PROMOTED: Problem(
         "the connector connected to a standby that had not been promoted yet",
         NextStep("restart the task once database.hostname points to the primary", (RESTART,)),
     ),
-    FailureCause.OFFSET_GONE: ("the slot no longer has the WAL at the stored offset", RECOVERY),
-    FailureCause.OFFSET_UNREADABLE: ("the stored offset does not contain a numeric WAL position", RECOVERY),
-    FailureCause.COLUMN_MISSING: ("the connector expects a column that the rows do not have", _REAPPLY),
-    FailureCause.RECORD_REFUSED: (
-        f"a converter or transformation rejects a record. Either {_CONFIGURATION}",
-        _REAPPLY,
+    FailureCause.OFFSET_GONE: Problem("the slot no longer has the WAL at the stored offset", RECOVERY),
+    FailureCause.OFFSET_UNREADABLE: Problem(
+        "the stored offset does not contain a numeric WAL position", RECOVERY
     ),
-    FailureCause.CONFIGURATION: (_CONFIGURATION, _REAPPLY),
-    FailureCause.REQUEST_TOO_LARGE: (
+    FailureCause.COLUMN_MISSING: Problem(
+        "the connector expects a column that the rows do not have", _REAPPLY
+    ),
+    FailureCause.RECORD_REFUSED: Problem(
+        "a converter or transformation rejects a record", _REAPPLY, explanation=(f"Either {_CONFIGURATION}",)
+    ),
+    FailureCause.CONFIGURATION: Problem(_CONFIGURATION, _REAPPLY),
+    FailureCause.REQUEST_TOO_LARGE: Problem(
         "producer.override.max.request.size is smaller than the largest record that the outbox allows",
         _REAPPLY,
     ),
-    FailureCause.RECORD_TOO_LARGE: (
-        "the topic's max.message.bytes is smaller than the largest record that the outbox allows",
-        _REAPPLY,
+    FailureCause.RECORD_TOO_LARGE: Problem(
+        "the topic's max.message.bytes is smaller than the largest record that the outbox allows", _REAPPLY
     ),
-    FailureCause.OUT_OF_MEMORY: (
-        "the worker has run out of memory. Either its heap is too small for the load, or one row, logical "
-        "message or transaction is very large",
+    FailureCause.OUT_OF_MEMORY: Problem(
+        "the worker has run out of memory",
         NextStep(
             sentence(
                 "{}. If the task fails again, run {} to publish the waiting events from the table and move "
@@ -553,8 +399,12 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             ),
             (RESTART,),
         ),
+        explanation=(
+            "Either its heap is too small for the load, or one row, logical message or transaction is very "
+            "large",
+        ),
     ),
-    FailureCause.KAFKA_LOGIN: (
+    FailureCause.KAFKA_LOGIN: Problem(
         _NO_KAFKA_LOGIN,
         NextStep(
             "first correct producer.override.* in connect.config, if the definition file sets those "
@@ -562,42 +412,39 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
             (APPLY,),
         ),
     ),
-    FailureCause.TOPIC_MISSING: (
-        _NO_TOPIC,
-        NextStep(f"create the topic and restart the task. {_CHECK_BROKERS}", (APPLY,)),
+    FailureCause.TOPIC_MISSING: Problem(
+        _NO_TOPIC, NextStep(f"create the topic and restart the task. {_CHECK_BROKERS}", (APPLY,))
     ),
-    FailureCause.TOPIC_CREATION: ("Connect could not create the topic", _REAPPLY),
-    FailureCause.CLUSTER_RIGHT: (
-        "the connector's Kafka user is missing an ACL on the cluster",
-        NextStep(),
+    FailureCause.TOPIC_CREATION: Problem("Connect could not create the topic", _REAPPLY),
+    FailureCause.CLUSTER_RIGHT: Problem(
+        "the connector's Kafka user is missing an ACL on the cluster", NextStep()
     ),
-    FailureCause.TRANSACTION_RIGHT: (
-        "the connector's Kafka user is not authorized to use its transactional id",
-        NextStep(),
+    FailureCause.TRANSACTION_RIGHT: Problem(
+        "the connector's Kafka user is not authorized to use its transactional id", NextStep()
     ),
 }
 
 
-def _without_outbox(cause: FailureCause, trace: str, context: FailureContext) -> tuple[str, NextStep]:
-    if cause not in _WITHOUT_OUTBOX:
-        return _NOT_RECOGNIZED
-
-    meaning, advice = _WITHOUT_OUTBOX[cause]
+def _without_outbox(cause: FailureCause, trace: str, context: FailureContext) -> Problem:
     if cause is FailureCause.PRIVILEGE and _OF_THE_PUBLICATION.search(trace):
-        meaning = "the connector's role is not allowed to create or change the publication"
-        # No command is printed, because publishing a table without a replica identity makes its UPDATEs fail.
+        # No SQL is printed, because publishing a table without a replica identity makes its UPDATEs fail.
         advice = (
             f"first ask the tables' owner to create publication {context.names.publication} or add the "
             "missing tables to it. Each captured table needs a primary key or a replica identity. Then set "
             'publication.autocreate.mode="disabled"'
         )
-    elif cause is FailureCause.PRIVILEGE and context.missing_privilege:
+        summary = "the connector's role is not allowed to create or change the publication"
+        return Problem(summary, NextStep(advice, (RESTART,)))
+    if cause is FailureCause.PRIVILEGE and context.missing_privilege:
         return context.missing_privilege
-    elif cause is FailureCause.LOGIN and "password authentication failed" in trace:
+
+    problem = _WITHOUT_OUTBOX.get(cause, _NOT_RECOGNIZED)
+    if cause is FailureCause.LOGIN and "password authentication failed" in trace:
         advice = "first make database.password match the password of the role in database.user"
-    elif cause is FailureCause.TOPIC_CREATION and (topic := _NOT_CREATED.search(trace)):
-        meaning = f"Connect could not create topic {topic[1]}"
-    return meaning, NextStep(advice, (RESTART,))
+        return replace(problem, next_step=NextStep(advice, (RESTART,)))
+    if cause is FailureCause.TOPIC_CREATION and (topic := _NOT_CREATED.search(trace)):
+        return replace(problem, summary=f"Connect could not create topic {topic[1]}")
+    return problem
 
 
 def _acl_options(cause: FailureCause, names: WatchedNames) -> list[object]:
@@ -610,10 +457,10 @@ def _acl_options(cause: FailureCause, names: WatchedNames) -> list[object]:
     return ["--operation", "Write", "--transactional-id", transactional_id]
 
 
-def _column_list(names: WatchedNames) -> tuple[str, NextStep]:
-    """Return the explanation and the next step for a publication whose column list omits a column."""
+def _column_list(names: WatchedNames) -> Problem:
+    """Explain a publication whose column list omits a column."""
     drop = f"ALTER PUBLICATION {identifier(names.publication)} DROP TABLE {table(names.table)}"
-    return (
+    return Problem(
         f"publication {names.publication} has a column list that omits columns of the outbox",
         NextStep(
             "remove the column list, then republish the rows that were written while the list was in effect",
@@ -634,8 +481,8 @@ def _password_step(context: FailureContext) -> NextStep:
     )
 
 
-def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[str, NextStep]:
-    """Return the explanation and the ACL command for a TopicAuthorizationException.
+def _topic_right(exceptions: Sequence[str], context: FailureContext) -> Problem:
+    """Explain a TopicAuthorizationException, with the command that grants the ACL.
 
     If the trace does not identify the topic, the command lists all of the pipeline's topics. It never uses a
     wildcard.
@@ -650,7 +497,7 @@ def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[st
     options: list[object] = []
     for topic in topics or [shell.ShellVariable("TOPIC", "set it")]:
         options += ["--topic", topic]
-    return (
+    return Problem(
         f"the connector's Kafka user is not authorized to write to {which}",
         _grant_step(context, [*_WRITE.split(), *options]),
     )
@@ -685,9 +532,3 @@ def _limit_was_lowered(exceptions: Sequence[str]) -> bool:
 def _overrides_login(context: FailureContext) -> bool:
     """Return whether the connector overrides the worker's SASL, SSL or security settings for its producer."""
     return any(_OVERRIDES.match(key) for key in context.config or {})
-
-
-def _parts(exception: str) -> tuple[str, str]:
-    """Split `package.Class: message` into the class's name, without its package, and the message."""
-    name, _, message = exception.partition(": ")
-    return name.rpartition(".")[2], message.strip()
