@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from outbox_consumers.handlers.retry import RetryStrategy
     from outbox_consumers.handlers.settings import DeadLetterLimit, Policies, Timeouts
     from outbox_consumers.inbox.claims import claim, claim_async
-    from outbox_consumers.loop.trial import Result
     from outbox_consumers.migration import inbox_script
     from outbox_consumers.processes.health import Health
     from outbox_consumers.records.record_layout import RecordLayout
+    from outbox_consumers.trial import Result
 
 __all__ = [
     "Attempt",

@@ -14,10 +14,11 @@ from typing import Any, Final, TypeVar
 import psycopg
 
 from outbox_connectors.record import OutboxEvent
-from outbox_connectors.shared.clients.drivers import AsyncConnectionOrSession, ConnectionOrSession
+from outbox_connectors.shared.postgres.drivers import AsyncConnectionOrSession, ConnectionOrSession
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
+from outbox_consumers.event_ids import IdentityRules
 from outbox_consumers.failures.dead_letter import DeadLetterLimiter, DeadLetters
 from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
 from outbox_consumers.failures.parked import Parked
@@ -55,26 +56,24 @@ from outbox_consumers.handlers.routes import (
 from outbox_consumers.handlers.settings import Policies, Timeouts, stall_limit
 from outbox_consumers.handlers.transaction import NewTransaction
 from outbox_consumers.handlers.watchdog import Watchdog
-from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
-from outbox_consumers.loop.application_command import reference_to
-from outbox_consumers.loop.consumer_name import ConsumerName
+from outbox_consumers.kafka.kafka_settings import checked, connection_settings, poll_budget
+from outbox_consumers.kafka.offsets import OffsetRules, Start
+from outbox_consumers.kafka.topic_listing import TopicListing
+from outbox_consumers.kafka.topic_patterns import checked_patterns
 from outbox_consumers.loop.dispatcher import Dispatcher
 from outbox_consumers.loop.embedded import Embedded, Host, HostedPart, StopRequest
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
-from outbox_consumers.loop.handled_events import DEFINED_CONSUMERS, HandledEvents
-from outbox_consumers.loop.handler_history import HistoryRecorder
 from outbox_consumers.loop.inbox_tables import InboxTables
-from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import FINISH_SECONDS, Loop
-from outbox_consumers.loop.maintenance import IdRetention, InboxMaintenance
-from outbox_consumers.loop.offsets import OffsetRules, Start
 from outbox_consumers.loop.progress import GroupProgress
-from outbox_consumers.loop.topic_listing import TopicListing
-from outbox_consumers.loop.topic_patterns import checked_patterns
-from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.loop.unknown_types import UnknownTypes
+from outbox_consumers.maintenance import IdRetention, InboxMaintenance
+from outbox_consumers.names.application_command import reference_to
+from outbox_consumers.names.consumer_name import ConsumerName
+from outbox_consumers.names.handled_events import DEFINED_CONSUMERS, HandledEvents
+from outbox_consumers.names.handler_history import HistoryRecorder
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.fleet import (
     Address,
@@ -89,6 +88,7 @@ from outbox_consumers.processes.fleet import (
 from outbox_consumers.processes.health import Health, MonitoredConsumer, ProcessState
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 from outbox_consumers.records.subscription import Interest, Subscription
+from outbox_consumers.trial import Result, Trial
 
 log = logging.getLogger("outbox_consumers")
 

@@ -24,10 +24,10 @@ from outbox_connectors.record import (
     header_column_texts,
     time_text,
 )
-from outbox_connectors.shared.clients.record_headers import Headers, header_value, read_headers
+from outbox_connectors.shared.kafka.record_headers import Headers, header_value, read_headers
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.errors import IncompatiblePayload, UnreadablePayload, UsageError
-from outbox_consumers.identity import (
+from outbox_consumers.event_ids import (
     ID_HEADER,
     TYPE_HEADER,
     USUAL,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from outbox_connectors.shared.clients.migration_script import script, when, when_missing
+from outbox_connectors.shared.postgres.migration_script import script, when, when_missing
 from outbox_consumers import sql
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from outbox_connectors.event import encode
 from outbox_connectors.record import OutboxEvent
-from outbox_connectors.shared.clients.drivers import Steps, vendor_of
+from outbox_connectors.shared.postgres.drivers import Steps, vendor_of
 
 # Not a context variable: test clients and live servers run the application on other threads.
 _started: list[MemoryOutbox] = []

@@ -45,7 +45,7 @@ from outbox_connectors.event.ids import new_id
 from outbox_connectors.event.payload_classes import is_encoded, is_payload_class
 from outbox_connectors.event.trace_context import current_traceparent
 from outbox_connectors.record import WRITTEN, EventFields, JsonText, OutboxEvent
-from outbox_connectors.shared.clients.drivers import (
+from outbox_connectors.shared.postgres.drivers import (
     AsyncConnectionOrSession,
     ConnectionOrSession,
     Rows,
@@ -57,7 +57,7 @@ from outbox_connectors.shared.clients.drivers import (
     run_async,
     sqlstate_of,
 )
-from outbox_connectors.shared.clients.table_schemas import with_schema
+from outbox_connectors.shared.postgres.table_schemas import with_schema
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import memory_outbox
 from outbox_pipeline import sql as statements

@@ -19,7 +19,7 @@ from psycopg import errors, sql
 
 from outbox_connectors.errors import MissingAtomicWarning, UsageError
 from outbox_connectors.record import COLUMNS, TRACE_TEXTS, WRITTEN, OutboxEvent
-from outbox_connectors.shared.clients.drivers import (
+from outbox_connectors.shared.postgres.drivers import (
     AsyncConnectionOrSession,
     ConnectionOrSession,
     Steps,

@@ -9,14 +9,13 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-from docs_site import api_reference, metric_tables, runbook_pages
-from outbox_connectors.definition_file import key_reference
+from docs_site import api_reference, key_table, metric_tables, runbook_pages
 
 DOCS = Path(__file__).parents[2] / "docs"
 PARTS: dict[str, Callable[[], str]] = {
     "alerts": runbook_pages.alert_table,
     "api": api_reference.sections,
-    "definition": key_reference.markdown_table,
+    "definition": key_table.markdown_table,
     "explanation": lambda: _contents("explanation"),
     "metrics": metric_tables.sections,
     "project": lambda: _contents("project"),

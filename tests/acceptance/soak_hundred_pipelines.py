@@ -28,7 +28,7 @@ from outbox_connectors.definition_file.loading import load
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.record import partition_of
 from outbox_pipeline import outbox, provision
-from outbox_pipeline.handle import open_pipeline
+from outbox_pipeline.live_pipeline import open_pipeline
 from support.served_watch import served_watch
 from support.waiting import until
 

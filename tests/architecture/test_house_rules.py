@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors.shared.clients.statements import variants
+from outbox_connectors.shared.postgres.statements import variants
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = {

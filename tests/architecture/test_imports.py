@@ -50,7 +50,7 @@ def test_importing_the_pytest_plugin_loads_no_third_party_modules() -> None:
 
 def test_importing_consumers_or_the_webhooks_cli_does_not_load_aiohttp() -> None:
     statement = "from outbox_consumers import *; assert 'outbox_consumers.webhooks' not in sys.modules"
-    assert "aiohttp" not in loaded_by(f"{statement}; import outbox_pipeline.cli.webhooks")
+    assert "aiohttp" not in loaded_by(f"{statement}; import outbox_pipeline.cli.consumers.webhooks")
 
 
 def test_cli_help_does_not_import_heavy_dependencies() -> None:
@@ -62,8 +62,17 @@ PROVISIONING = {"requests", "yaml"}
 WATCHING, METRICS = {"rich"}, {"prometheus_client"}
 # By module of `cli`, the heavy libraries that it loads besides psycopg and confluent-kafka.
 LIBRARIES = {
-    **dict.fromkeys(("about", "alerts", "dead_letters", "definition_file", "events"), frozenset()),
-    **dict.fromkeys(("consume", "deployment", "inbox", "rewind", "webhooks"), METRICS),
+    **dict.fromkeys(("about", "alerts", "consumers.dead_letters", "definition_file", "events"), frozenset()),
+    **dict.fromkeys(
+        (
+            "consumers.consume",
+            "consumers.deployment",
+            "consumers.inbox",
+            "consumers.rewind",
+            "consumers.webhooks",
+        ),
+        METRICS,
+    ),
     **dict.fromkeys(("adopt", "provision", "retained_rows"), PROVISIONING),
     **dict.fromkeys(("audit", "cutover", "recovery", "relay", "trace"), PROVISIONING | METRICS),
     **dict.fromkeys(("checks", "connectors", "status"), PROVISIONING | WATCHING),

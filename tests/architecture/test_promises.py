@@ -26,7 +26,7 @@ from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
 from outbox_pipeline import outbox
-from outbox_pipeline.operations.audit import AuditReport
+from outbox_pipeline.auditing.audit import AuditReport
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
 from outbox_pipeline.servers.state.relay_names import relay_names
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, verdict_of

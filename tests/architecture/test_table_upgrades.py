@@ -16,7 +16,7 @@ import pytest
 
 from local_stack.layout import REPOSITORY
 from outbox_connectors.definition import TableName
-from outbox_connectors.shared.clients.table_upgrades import MARKER
+from outbox_connectors.shared.postgres.table_upgrades import MARKER
 from outbox_consumers.inbox import schema
 from outbox_consumers.migration import inbox_steps
 from outbox_pipeline.servers.postgres import auxiliary_tables

@@ -20,7 +20,7 @@ from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import provision
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.servers import postgres
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS

@@ -13,11 +13,12 @@ from conformance.publishers import ConnectedPipeline, connected_pipeline
 from fixtures.stack import Database, Stack
 from outbox_connectors.connector.wire_form import deviations
 from outbox_pipeline import outbox, provision
+from outbox_pipeline.auditing import audit
 from outbox_pipeline.connect import canary
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import audit, record_sample
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import debezium_connector
 from outbox_pipeline.servers.postgres import row_format
+from outbox_pipeline.switching import record_sample
 from support.run_length import LONG
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -8,8 +8,10 @@ import sys
 from typing import Any, Final
 
 from outbox_pipeline import cli
+from outbox_pipeline.auditing import audit
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations import audit, cutover, replay
+from outbox_pipeline.events import replay
+from outbox_pipeline.switching import cutover
 from programs.switch_killed_at import after_call
 
 # In this order, each run comes further than the one before it.

@@ -7,10 +7,10 @@ import signal
 import sys
 from typing import Any, Final
 
-from outbox_pipeline import cli
+from outbox_pipeline import cli, reshard
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations import cutover, reshard
 from outbox_pipeline.provision import destroy, pipeline
+from outbox_pipeline.switching import cutover
 from programs.switch_killed_at import after_call
 
 # In the order in which a reshard first calls them.

@@ -18,10 +18,10 @@ from outbox_connectors.definition_file.loading import load
 from outbox_pipeline import provision
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.destinations.kafka.producers import KafkaProducer
-from outbox_pipeline.handle import open_pipeline
-from outbox_pipeline.operations import switch
+from outbox_pipeline.live_pipeline import open_pipeline
 from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.publisher import Publisher
+from outbox_pipeline.switching import switch
 
 # A point is behind a call of the switch: what it is called on, its name, and which call of it.
 POINTS: Final[dict[str, dict[str, tuple[Any, str, int]]]] = {

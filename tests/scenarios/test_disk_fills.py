@@ -27,8 +27,8 @@ from fixtures.stack import TEST_STACK, Database, OlderStack, Stack, run, running
 from fixtures.tools import REQUIRED_TOOLS
 from local_stack.instance import load
 from local_stack.layout import Layout
+from outbox_pipeline.adopt.description import server_access
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.adopt.description import server_access
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 from support.run_length import LONG
 from support.waiting import until

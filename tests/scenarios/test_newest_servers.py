@@ -30,7 +30,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from outbox_pipeline.connect.answers import exceptions
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.failover_check import RETRIABLE_ERRORS
+from outbox_pipeline.diagnostics.failover_check import RETRIABLE_ERRORS
 from outbox_pipeline.watch.rules.failure_causes import FailureCause, cause_of
 from scenarios.test_older_versions import drop_slot, invalidate_slot
 from support import pages

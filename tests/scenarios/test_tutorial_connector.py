@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from fixtures.stack import Database, OlderStack, Stack
+from outbox_pipeline.adopt.description import server_access
 from outbox_pipeline.cli import status as status_command
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.adopt.description import server_access
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.pages import blocks, read
 from support.run_length import LONG, sized

@@ -12,8 +12,8 @@ import pytest
 from fixtures.provision import NewSite, Pipeline, run_outboxctl
 from fixtures.stack import Database, OlderStack, Stack
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline.adopt.description import server_access
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.adopt.description import server_access
 from support.effect_ledger import EFFECT_TABLE, Ledger, Writer, read_effects
 from support.pages import ROOT
 from support.secret_files import from_file

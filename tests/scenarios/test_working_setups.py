@@ -22,7 +22,7 @@ from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox, StockSetu
 from fixtures.provision import PROGRAM
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.operations.adopt import description
+from outbox_pipeline.adopt import description
 from support.free_port import free_port
 from support.pages import ROOT
 from support.served_watch import served_watch

@@ -20,9 +20,9 @@ from psycopg.sql import SQL, Identifier
 
 from fixtures.stack import Database
 from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline.adopt.description import server_access
+from outbox_pipeline.adopt.observation import Observer
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.adopt.description import server_access
-from outbox_pipeline.operations.adopt.observation import Observer
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds

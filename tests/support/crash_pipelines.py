@@ -26,7 +26,7 @@ from outbox_connectors.definition_file.loading import loads
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.postgres import shard_layout
 from support.waiting import PATIENCE_SECONDS, until

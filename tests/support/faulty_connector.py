@@ -17,8 +17,8 @@ import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from fixtures.stack import Database
+from outbox_pipeline.adopt.description import server_access
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.adopt.description import server_access
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 from support.kafka_admin import administrator
 from support.tutorial_connector import Status, TutorialConnector

@@ -11,9 +11,9 @@ from confluent_kafka.admin import NewTopic
 
 from fixtures.relay import Relayed
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import missing_rows
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.reconciliation import Outcome, Reconciler, ReconciliationStatus, compare
+from outbox_pipeline.recovery import missing_rows
 from outbox_pipeline.servers.postgres import auxiliary_tables
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until

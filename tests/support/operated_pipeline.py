@@ -30,9 +30,9 @@ from fixtures.stack import Database, Stack, _drop, run
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file.loading import load
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline.adopt.description import server_access
 from outbox_pipeline.cli import status as status_command
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.adopt.description import server_access
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 from outbox_pipeline.watch.run import one_shot
 from outbox_pipeline.watch.thresholds import MIB, Thresholds

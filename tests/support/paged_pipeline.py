@@ -22,8 +22,8 @@ from local_stack import java
 from local_stack.instance import load
 from local_stack.layout import Layout
 from local_stack.programs import ensure_kafka
+from outbox_pipeline.adopt.description import server_access
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.adopt.description import server_access
 from support.free_port import free_port
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from outbox_pipeline.operations.relay_backlog import BacklogReading
-from outbox_pipeline.operations.relay_metrics import MaintenanceReport, readings
+from outbox_pipeline.maintenance.relay_backlog import BacklogReading
+from outbox_pipeline.maintenance.relay_metrics import MaintenanceReport, readings
 from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.relay.health import MonitoredRelay, WorkerReport
 

@@ -20,7 +20,7 @@ from fixtures.stack import Database
 from outbox_consumers import Consumer, Event, Reject
 from outbox_consumers.application.check import examine_name
 from outbox_consumers.errors import RenamedConsumer
-from outbox_consumers.loop.offsets import Start
+from outbox_consumers.kafka.offsets import Start
 from support.kafka_admin import administrator
 from support.named_application import ApplicationCommands
 from support.secret_files import from_file

@@ -16,10 +16,7 @@ from outbox_pipeline.servers.postgres.captured_tables import (
     SourceTable,
 )
 from outbox_pipeline.servers.postgres.catalog import Slot
-from support.watch_samples import (
-    NAMES,
-    SLOT,
-)
+from support.watch_samples import NAMES, SLOT
 
 MODE = "publication.autocreate.mode"
 CONFIG = {

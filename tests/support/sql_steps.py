@@ -28,8 +28,7 @@ from outbox_pipeline.database_checks import (
     server,
 )
 from outbox_pipeline.database_checks.database_checks import ConnectorState
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import take_over
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import auxiliary, dotted_types, tables
 from outbox_pipeline.reconciliation import Reconciler
 from outbox_pipeline.relay import maintenance_rights
@@ -40,6 +39,7 @@ from outbox_pipeline.servers.postgres.captured_tables import ConnectorPrivileges
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.publisher import Publisher, Why
+from outbox_pipeline.switching import take_over
 from outbox_pipeline.watch.rules import next_steps, task_failures
 from support import watch_samples as samples
 from support.verdict_samples import SAMPLES, lasting

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, WatchSection
-from outbox_pipeline.handle import LockHolder
+from outbox_pipeline.live_pipeline import LockHolder
 from outbox_pipeline.servers.postgres.captured_tables import ConnectorPrivileges
 from outbox_pipeline.watch.sources.sample import (
     AskedTable,

@@ -8,7 +8,7 @@ from typing import Any
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.destinations.protocol import DestinationNames, DestinationSample
-from outbox_pipeline.handle import LockHolder
+from outbox_pipeline.live_pipeline import LockHolder
 from outbox_pipeline.reconciliation import Outcome, OutcomeCount, ReasonCode
 from outbox_pipeline.servers.postgres import shard_layout
 from outbox_pipeline.servers.state.gap_table import ExpiredRecords

@@ -18,7 +18,7 @@ from outbox_consumers import claim, inbox_script
 from outbox_consumers.inbox import retention
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.frameworks import ddl
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.relay import relay_objects
 from upgrades.pg_upgrade import TARGET, programs
 

@@ -20,16 +20,12 @@ from outbox_connectors.connector import ignored_properties
 from outbox_connectors.connector.config_view import FOLLOW_THE_SLOT, View, is_plain_name
 from outbox_connectors.connector.ignored_properties import WhyIgnored
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
-from outbox_connectors.connector.versions import (
-    MODES_WITHOUT_SNAPSHOT,
-    mode_without_snapshot,
-    topic_prefix,
-)
+from outbox_connectors.connector.versions import MODES_WITHOUT_SNAPSHOT, mode_without_snapshot, topic_prefix
 from outbox_connectors.definition import Connect
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
-from outbox_connectors.shared.clients.local_host import is_local
+from outbox_connectors.shared.local_host import is_local
 from outbox_connectors.shared.text.masking import is_literal_secret
 from outbox_connectors.shared.text.shell import outboxctl
 

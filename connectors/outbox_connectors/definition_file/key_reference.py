@@ -55,22 +55,6 @@ def _described(key: Key) -> dict[str, Any]:
     return schema | _members(key.type.keys) if key.type.keys else schema
 
 
-def markdown_table() -> str:
-    """Build the Markdown table of keys for the documentation, marking required keys with an asterisk."""
-    rows = [
-        f"| `{path}`{'' if key.default is not None else ' *'} |{_shown(key)}| {key.meaning} |\n"
-        for path, key in all_keys()
-        if key.type.named or not key.type.keys
-    ]
-    return "".join(("| key | default | meaning |\n", "|---|---|---|\n", *rows))
-
-
-def _shown(key: Key) -> str:
-    if key.default is None:
-        return " "
-    return f" `{key.default}` " if key.default else " none "
-
-
 def schema_text() -> str:
     """Return the content of outbox.schema.json."""
     return json.dumps(json_schema(), indent=2, ensure_ascii=False) + "\n"

@@ -30,7 +30,8 @@ from outbox_connectors.definition import (
 from outbox_connectors.definition_file.nodes import Members, Section
 from outbox_connectors.definition_file.preserved_properties import ABSENT, SECRET
 from outbox_connectors.record import MAX_HEADER_COLUMNS
-from outbox_connectors.shared.clients import kafka_refusals, secret_reference
+from outbox_connectors.shared import secret_reference
+from outbox_connectors.shared.kafka import kafka_refusals
 from outbox_connectors.shared.text.masking import Secret, holds_reference, refers_to_provider
 from outbox_connectors.shared.text.shell import outboxctl
 

@@ -8,7 +8,7 @@ from typing import Protocol
 from uuid import UUID
 
 from outbox_connectors.record import HEADERS, MAX_TRACE_TEXT
-from outbox_connectors.shared.clients.record_headers import Headers, header_value
+from outbox_connectors.shared.kafka.record_headers import Headers, header_value
 
 
 class HandledEvent(Protocol):

@@ -18,14 +18,14 @@ from uuid import UUID
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from outbox_connectors.shared.clients.drivers import PackedIds
+from outbox_connectors.shared.postgres.drivers import PackedIds
 from outbox_consumers import sql
 from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.sampling import BlockSample
-from outbox_consumers.loop.offsets import first_offset
-from outbox_consumers.loop.position import Partition, Position, is_owed, stored_name
-from outbox_consumers.loop.stored_groups import NOT_STARTED, StoredGroup
+from outbox_consumers.kafka.offsets import first_offset
+from outbox_consumers.names.stored_groups import NOT_STARTED, StoredGroup
+from outbox_consumers.positions.position import Partition, Position, is_owed, stored_name
 from outbox_consumers.processes.skipped_types import MAX_NAME_BYTES, OTHER_TYPES
 from outbox_consumers.records.subscription import Interest, Subscription
 

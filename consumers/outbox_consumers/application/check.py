@@ -20,6 +20,7 @@ from outbox_connectors.errors import AccessDenied
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers import sql
 from outbox_consumers.application import Application
+from outbox_consumers.application.consumer_topics import ConsumerTopics, OnProgress, open_consumer_topics
 from outbox_consumers.application.topics import event_reader, open_topics, receiver_of, type_text
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable import DurableInbox
@@ -38,12 +39,11 @@ from outbox_consumers.failures.administration import cursor_after
 from outbox_consumers.failures.dead_letter import DeadLetterFilter, describe
 from outbox_consumers.handlers.redaction import redacted_text
 from outbox_consumers.handlers.routes import NO_HANDLER, Route, Routes
-from outbox_consumers.loop.consumer_topics import ConsumerTopics, OnProgress, open_consumer_topics
+from outbox_consumers.kafka.offsets import REQUEST_SECONDS
+from outbox_consumers.kafka.topic_listing import TopicListing, find_truncated
 from outbox_consumers.loop.event_reader import RecordBatch
-from outbox_consumers.loop.offsets import REQUEST_SECONDS
-from outbox_consumers.loop.position import Partition
-from outbox_consumers.loop.stored_groups import StoredGroup
-from outbox_consumers.loop.topic_listing import TopicListing, find_truncated
+from outbox_consumers.names.stored_groups import StoredGroup
+from outbox_consumers.positions.position import Partition
 from outbox_consumers.records.mapped_event import read_event
 from outbox_consumers.records.subscription import includes_topic
 

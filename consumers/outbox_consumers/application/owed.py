@@ -16,8 +16,8 @@ from outbox_consumers.application.topics import event_reader, open_topics, type_
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
 from outbox_consumers.loop.group_member import partition_of
-from outbox_consumers.loop.position import Debt, Partition, Position, is_owed, stored_name
-from outbox_consumers.loop.stored_groups import NOT_STARTED, StoredGroup
+from outbox_consumers.names.stored_groups import NOT_STARTED, StoredGroup
+from outbox_consumers.positions.position import Debt, Partition, Position, is_owed, stored_name
 
 
 @dataclass(slots=True)

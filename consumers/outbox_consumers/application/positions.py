@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 import psycopg
@@ -18,20 +18,18 @@ import psycopg
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.formatting import count
 from outbox_consumers.application.account import HandlerStarts
+from outbox_consumers.application.consumer_topics import open_consumer_topics
+from outbox_consumers.application.rename_plan import RenamePlan
 from outbox_consumers.application.topics import event_reader, group_of, open_topics, undecodable
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
-from outbox_consumers.loop.consumer_topics import open_consumer_topics
 from outbox_consumers.loop.group_member import partition_of
-from outbox_consumers.loop.handled_events import ALL_TYPES, TopicAndType, describe_events
-from outbox_consumers.loop.position import Partition, Position, stored_name
-from outbox_consumers.loop.saved_positions import SavedPositions, cancel_debts
-from outbox_consumers.loop.stored_groups import StoredGroup, current_events
-
-if TYPE_CHECKING:
-    from outbox_consumers.application.rename import RenamePlan
+from outbox_consumers.names.handled_events import ALL_TYPES, TopicAndType, describe_events
+from outbox_consumers.names.stored_groups import StoredGroup, current_events
+from outbox_consumers.positions.position import Partition, Position, stored_name
+from outbox_consumers.positions.saved_positions import SavedPositions, cancel_debts
 
 
 @dataclass(slots=True)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 import psycopg
@@ -23,15 +23,15 @@ from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import durable, sql
 from outbox_consumers.application import Application
 from outbox_consumers.application.positions import Resumption, find_resumption, read_positions, resume
+from outbox_consumers.application.rename_plan import FormerRows, RenamePlan
 from outbox_consumers.application.topics import group_of, open_topics, receiver_of
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.failures.dead_letter import storable
 from outbox_consumers.inbox import retention, row_security
 from outbox_consumers.inbox.claims import cursor_of
-from outbox_consumers.loop.consumer_name import MERGED_SUFFIX, EventsByName
-from outbox_consumers.loop.handled_events import ALL_TYPES, TopicAndType
-from outbox_consumers.loop.position import stored_name
-from outbox_consumers.loop.stored_groups import (
+from outbox_consumers.names.consumer_name import MERGED_SUFFIX, EventsByName
+from outbox_consumers.names.handled_events import ALL_TYPES, TopicAndType
+from outbox_consumers.names.stored_groups import (
     StoredGroup,
     current_events,
     encoded,
@@ -40,50 +40,12 @@ from outbox_consumers.loop.stored_groups import (
     read_groups,
     write_history,
 )
+from outbox_consumers.positions.position import stored_name
 
 # The parameters `topics` and `types` of a statement, which select dead letters, parked events and jobs.
 RowSelection: TypeAlias = Mapping[str, list[str] | None]
 
 _ALL_ROWS: Final[RowSelection] = {"topics": None, "types": None}
-
-
-@dataclass(frozen=True, slots=True)
-class FormerRows:
-    """The numbers of rows that the inbox holds under the former name."""
-
-    ids: int = 0
-    dead_letters: int = 0
-    parked: int = 0
-    jobs: int = 0
-    under_both_names: int = 0  # ids that the new name has claimed too
-
-    @property
-    def unfinished(self) -> int:
-        return self.dead_letters + self.parked + self.jobs
-
-
-@dataclass(frozen=True, slots=True)
-class RenamePlan:
-    """The rows, events and consumer groups that a rename, a merge or a split transfers."""
-
-    former_name: str
-    rows: FormerRows
-    former_groups: Sequence[StoredGroup]
-    own_groups: Sequence[StoredGroup]
-    is_split: bool = False
-    readers: Sequence[StoredGroup] = ()  # the former groups whose offsets are taken over
-    offsets_from: StoredGroup | None = None  # the only one of these, unless it keeps its group id
-    doubt: str = ""  # why both consumers may be meant to apply the events
-    taken_over: Collection[TopicAndType] = ()  # handled by the former name, and now by the new one
-    to_take_over: Collection[TopicAndType] = ()  # from any name, with this command or a further one
-    left_out: Collection[TopicAndType] = ()  # handled by the former name, and not by the new one
-    common: Collection[TopicAndType] = ()  # both names have been handling these
-    is_level: bool = True  # both names have finished the same events of `common`
-    reads_again: bool = False  # the former name may have skipped some events of `taken_over`
-
-    @property
-    def is_empty(self) -> bool:
-        return not (self.former_groups or self.rows.ids or self.rows.jobs)
 
 
 def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: str) -> RenamePlan:

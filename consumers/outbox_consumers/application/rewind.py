@@ -25,6 +25,7 @@ from confluent_kafka import TopicPartition
 from outbox_connectors.errors import Failed, Refused
 from outbox_consumers import sql
 from outbox_consumers.application.account import HandlerStarts
+from outbox_consumers.application.consumer_topics import ConsumerTopics
 from outbox_consumers.application.topics import event_reader, group_of, type_text, undecodable
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import MissingTopic
@@ -34,12 +35,11 @@ from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
 from outbox_consumers.inbox.key_order import queue_of
 from outbox_consumers.inbox.sampling import WHOLE_TABLE
+from outbox_consumers.kafka.topic_listing import find_truncated
 from outbox_consumers.loop import unknown_types
-from outbox_consumers.loop.consumer_topics import ConsumerTopics
-from outbox_consumers.loop.position import Debt, Partition, Position, stored_name
-from outbox_consumers.loop.saved_positions import SavedPositions
-from outbox_consumers.loop.stored_groups import groups_of, history_of, read_groups
-from outbox_consumers.loop.topic_listing import find_truncated
+from outbox_consumers.names.stored_groups import groups_of, history_of, read_groups
+from outbox_consumers.positions.position import Debt, Partition, Position, stored_name
+from outbox_consumers.positions.saved_positions import SavedPositions
 
 _IDS_PER_STATEMENT: Final = 50_000
 EARLIEST: Final = datetime.fromtimestamp(0, UTC)

@@ -20,19 +20,19 @@ import psycopg
 from psycopg.types.json import Jsonb
 
 from outbox_connectors.errors import AccessDenied, Failed, Refused, UsageError
-from outbox_connectors.shared.clients.drivers import PackedIds
+from outbox_connectors.shared.postgres.drivers import PackedIds
 from outbox_consumers import sql
-from outbox_consumers.application import Application, rename
-from outbox_consumers.application.rename import RenamePlan
+from outbox_consumers.application import Application, rename, rename_plan
+from outbox_consumers.application.consumer_topics import OnProgress, open_consumer_topics
+from outbox_consumers.application.rename_plan import RenamePlan
 from outbox_consumers.application.topics import event_reader, group_of, open_topics, receiver_of, undecodable
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import MissingTopic
 from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
-from outbox_consumers.loop.consumer_topics import OnProgress, open_consumer_topics
+from outbox_consumers.kafka.offsets import starts_in
 from outbox_consumers.loop.event_reader import decoder_error
-from outbox_consumers.loop.handled_events import describe_events, find_defined
-from outbox_consumers.loop.offsets import starts_in
-from outbox_consumers.loop.stored_groups import (
+from outbox_consumers.names.handled_events import describe_events, find_defined
+from outbox_consumers.names.stored_groups import (
     StoredGroup,
     current_events,
     encoded,
@@ -65,7 +65,7 @@ def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str
     moved = obstacles.get(former_name)
     is_awaited = any(event_type in group.awaited_types for group in own for _, event_type in received)
     if received and not moved and (is_awaited or not new):
-        return RenamePlan(former_name, rename.FormerRows(), [], own, is_split=True)
+        return RenamePlan(former_name, rename_plan.FormerRows(), [], own, is_split=True)
     if not new:
         raise _nothing_to_take_over(app.name, former_name, has_handled=bool(shared))
 

@@ -7,10 +7,10 @@ from contextlib import AbstractContextManager
 from outbox_connectors.errors import Failed
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.application import Application
+from outbox_consumers.application.consumer_topics import ConsumerTopics, OnProgress, open_consumer_topics
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import describe
-from outbox_consumers.loop.consumer_topics import ConsumerTopics, OnProgress, open_consumer_topics
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.skipped_types import MAX_NAME_BYTES

@@ -11,7 +11,7 @@ from uuid import UUID
 import psycopg
 
 from outbox_connectors.record import OutboxEvent
-from outbox_connectors.shared.clients.drivers import (
+from outbox_connectors.shared.postgres.drivers import (
     AsyncConnectionOrSession,
     ConnectionOrSession,
     Joined,
@@ -60,10 +60,10 @@ from outbox_consumers.inbox.claims import (
     cursor_of,
     give_back_statement,
 )
-from outbox_consumers.loop.maintenance import IdRetention
-from outbox_consumers.loop.offsets import Start
-from outbox_consumers.loop.trial import Result, Trial
+from outbox_consumers.kafka.offsets import Start
+from outbox_consumers.maintenance import IdRetention
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
+from outbox_consumers.trial import Result, Trial
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Handler | AsyncHandler)

@@ -16,11 +16,7 @@ from typing import Any
 import psycopg
 
 from outbox_connectors.shared.service.health_port import Monitored
-from outbox_connectors.shared.service.metrics import (
-    MetricReading,
-    labelled,
-    readings_by,
-)
+from outbox_connectors.shared.service.metrics import MetricReading, labelled, readings_by
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.consumer import Consumer
@@ -34,7 +30,7 @@ from outbox_consumers.handlers.orm import Orm, handler_transactions
 from outbox_consumers.handlers.pool import Pool
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Embedded, Host, HostedPart, StopRequest
-from outbox_consumers.loop.maintenance import IdRetention, InboxMaintenance
+from outbox_consumers.maintenance import IdRetention, InboxMaintenance
 from outbox_consumers.processes.fleet import (
     Address,
     Fleet,

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from outbox_connectors.record import OutboxEvent
-from outbox_connectors.shared.clients.drivers import Rows, Steps, run_async
+from outbox_connectors.shared.postgres.drivers import Rows, Steps, run_async
 from outbox_consumers import sql
 from outbox_consumers.event import Event
 from outbox_consumers.failures.classification import Disposition
@@ -20,8 +20,8 @@ from outbox_consumers.handlers.executor import Call, Executor
 from outbox_consumers.handlers.transaction import NewTransaction
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.key_order import KeyQueues
-from outbox_consumers.loop.trial import Result, Trial, count_failure, make_attempt
 from outbox_consumers.records.record_layout import RecordLayout
+from outbox_consumers.trial import Result, Trial, count_failure, make_attempt
 
 T = TypeVar("T")
 

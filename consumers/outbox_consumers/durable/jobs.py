@@ -17,7 +17,7 @@ from outbox_connectors.event.cause import current_cause
 from outbox_connectors.event.ids import new_id
 from outbox_connectors.event.payload_classes import check_round_trip, is_encoded, is_payload_class, to_json
 from outbox_connectors.event.trace_context import current_traceparent
-from outbox_connectors.shared.clients.drivers import (
+from outbox_connectors.shared.postgres.drivers import (
     Joined,
     PackedIds,
     Steps,

@@ -24,7 +24,7 @@ import psycopg
 from psycopg.rows import dict_row
 from psycopg.sql import Identifier, quote
 
-from outbox_connectors.shared.clients.drivers import run, sqlstate_of
+from outbox_connectors.shared.postgres.drivers import run, sqlstate_of
 from outbox_consumers.durable.jobs import LeasedJob, leased_job
 from outbox_consumers.failures.dead_letter import storable
 from outbox_consumers.handlers.database import require_commit

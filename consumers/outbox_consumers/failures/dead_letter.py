@@ -23,8 +23,8 @@ from psycopg.rows import dict_row
 from psycopg.sql import DEFAULT, Placeholder
 from psycopg.types.json import Jsonb
 
-from outbox_connectors.shared.clients.drivers import Joined
-from outbox_connectors.shared.clients.record_headers import Headers
+from outbox_connectors.shared.kafka.record_headers import Headers
+from outbox_connectors.shared.postgres.drivers import Joined
 from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, log_fields

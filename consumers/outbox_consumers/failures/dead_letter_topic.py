@@ -15,13 +15,13 @@ from typing import Any, Final
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
-from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
-from outbox_connectors.shared.clients.record_headers import Headers
+from outbox_connectors.shared.kafka.connection_watch import ConnectionWatch
+from outbox_connectors.shared.kafka.record_headers import Headers
 from outbox_consumers.errors import NotDelivered
 from outbox_consumers.event import Event
+from outbox_consumers.event_ids import DEAD_LETTER_ID_HEADER
 from outbox_consumers.failures.dead_letter import MAX_ERROR_CHARACTERS, FailureHistory
 from outbox_consumers.handlers.redaction import text_of
-from outbox_consumers.identity import DEAD_LETTER_ID_HEADER
 
 DELIVERY_SECONDS: Final = 5.0
 OMITTED_HEADER: Final = "outbox_record_omitted"

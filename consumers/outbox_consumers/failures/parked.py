@@ -23,12 +23,13 @@ from psycopg.rows import dict_row
 from psycopg.sql import SQL, Literal
 from psycopg.types.json import Jsonb
 
-from outbox_connectors.shared.clients.drivers import Rows, Steps, sqlstate_of
+from outbox_connectors.shared.postgres.drivers import Rows, Steps, sqlstate_of
 from outbox_connectors.shared.text.formatting import count
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_consumers import sql
 from outbox_consumers.errors import IncompatiblePayload
 from outbox_consumers.event import Event
+from outbox_consumers.event_ids import IdentityRules
 from outbox_consumers.failures.dead_letter import (
     NO_FAILURES,
     RETRY_SHIFT,
@@ -39,7 +40,6 @@ from outbox_consumers.failures.dead_letter import (
     stored_error,
 )
 from outbox_consumers.handlers.routes import REJECT_STALE
-from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import Statements, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues, queue_of
 from outbox_consumers.processes.counters import ParkedCount

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from outbox_connectors.event.cause import handled_event
-from outbox_connectors.shared.clients.table_schemas import table_schemas
+from outbox_connectors.shared.postgres.table_schemas import table_schemas
 from outbox_consumers.errors import HandlerInterrupted, Skip
 from outbox_consumers.event import Event
 from outbox_consumers.handlers import django_connections, outside_writes

@@ -15,7 +15,7 @@ from psycopg import conninfo, pq
 from psycopg.rows import dict_row
 
 from outbox_connectors.connector.versions import refuse_old_postgres
-from outbox_connectors.shared.clients.postgres_connection import (
+from outbox_connectors.shared.postgres.postgres_connection import (
     kept_alive,
     probe_for_shared_sessions,
     unreachable,

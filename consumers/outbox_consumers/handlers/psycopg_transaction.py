@@ -20,9 +20,9 @@ import psycopg
 from psycopg import pq
 from psycopg.pq import TransactionStatus as Status
 
-from outbox_connectors.shared.clients.drivers import PackedIds, Rows
-from outbox_connectors.shared.clients.drivers.protocol import Values
-from outbox_connectors.shared.clients.drivers.psycopg3 import PackedIdsDumper
+from outbox_connectors.shared.postgres.drivers import PackedIds, Rows
+from outbox_connectors.shared.postgres.drivers.protocol import Values
+from outbox_connectors.shared.postgres.drivers.psycopg3 import PackedIdsDumper
 from outbox_consumers.errors import HandlerInterrupted, ReadOnlyDatabase, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.connection import (

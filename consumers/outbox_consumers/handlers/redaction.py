@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Final
 
-from outbox_connectors.shared.clients.drivers import sqlstate_of
+from outbox_connectors.shared.postgres.drivers import sqlstate_of
 from outbox_consumers.handlers.retry import is_database_error
 
 _DATA_EXCEPTION: Final = "22"  # the class of SQLSTATEs

@@ -8,7 +8,7 @@ import psycopg
 from psycopg.errors import PipelineAborted
 
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.shared.clients.drivers import sqlstate_of
+from outbox_connectors.shared.postgres.drivers import sqlstate_of
 from outbox_connectors.shared.service import backoff
 from outbox_consumers.errors import NoConnection, NotDelivered, ReadOnlyDatabase, Reject, Skip, UsageError
 

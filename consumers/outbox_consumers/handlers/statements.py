@@ -11,8 +11,8 @@ from typing import Final, TypeAlias
 
 from psycopg.sql import quote
 
-from outbox_connectors.shared.clients.drivers import sqlstate_of
-from outbox_connectors.shared.clients.drivers.protocol import Values
+from outbox_connectors.shared.postgres.drivers import sqlstate_of
+from outbox_connectors.shared.postgres.drivers.protocol import Values
 from outbox_consumers import sql
 from outbox_consumers.handlers.database import Database
 

@@ -15,7 +15,7 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Link, SpanKind, StatusCode, Tracer
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from outbox_connectors.shared.clients.record_headers import header_value
+from outbox_connectors.shared.kafka.record_headers import header_value
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.middleware import Attempt, Middleware
 from outbox_consumers.handlers.redaction import redacted

@@ -21,8 +21,8 @@ from typing import Any, TypeAlias
 import psycopg
 from psycopg.pq import TransactionStatus as Status
 
-from outbox_connectors.shared.clients.drivers import Rows, sqlstate_of
-from outbox_connectors.shared.clients.drivers.protocol import Values
+from outbox_connectors.shared.postgres.drivers import Rows, sqlstate_of
+from outbox_connectors.shared.postgres.drivers.protocol import Values
 from outbox_consumers.errors import (
     NoConnection,
     SwallowedDatabaseError,

@@ -31,7 +31,7 @@ from typing import Any, Final
 import psycopg
 from psycopg.errors import LockNotAvailable
 
-from outbox_connectors.shared.clients.drivers import sqlstate_of
+from outbox_connectors.shared.postgres.drivers import sqlstate_of
 from outbox_connectors.shared.service import background_thread
 from outbox_consumers import sql
 from outbox_consumers.errors import HandlerInterrupted

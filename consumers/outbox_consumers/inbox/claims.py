@@ -3,6 +3,9 @@
 The primary key (event_id, consumer) is the lock. If two transactions claim the same event, the second one
 waits for the first. If the first transaction commits, the second inserts nothing. If the first rolls back,
 the second claims the event (PostgreSQL docs, INSERT, in READ COMMITTED).
+
+`claim` refuses the name of a `Consumer`. If a handler passed its events to a task that claims them under the
+same name, every event would be a duplicate for the task, and its work would never be done.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from psycopg import errors, pq
 from psycopg.rows import tuple_row
 from psycopg.sql import quote
 
-from outbox_connectors.shared.clients.drivers import (
+from outbox_connectors.shared.postgres.drivers import (
     AsyncConnectionOrSession,
     ConnectionOrSession,
     PackedIds,
@@ -31,18 +34,18 @@ from outbox_connectors.shared.clients.drivers import (
     run_async,
     sqlstate_of,
 )
-from outbox_connectors.shared.clients.drivers.protocol import Values
-from outbox_connectors.shared.clients.drivers.psycopg3 import PackedIdsDumper
+from outbox_connectors.shared.postgres.drivers.protocol import Values
+from outbox_connectors.shared.postgres.drivers.psycopg3 import PackedIdsDumper
+from outbox_connectors.shared.postgres.table_schemas import with_schema
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, Stopped, UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.identity import IdentityRules, is_placeholder, packed_uuid, scoped_id, unscoped_id
+from outbox_consumers.event_ids import IdentityRules, is_placeholder, packed_uuid, scoped_id, unscoped_id
 from outbox_consumers.inbox.missing_await import refuses_truth_test
 from outbox_consumers.inbox.own_pipelines import own_pipeline
 from outbox_consumers.inbox.retention import MARGIN, first_id, is_stale
 from outbox_consumers.inbox.server_run import RunCheck
-from outbox_consumers.inbox.shared_name import has_handlers, shared_name_error
 from outbox_consumers.records.mapped_event import as_message, read_event
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
@@ -525,3 +528,24 @@ def first_occurrences(events: Sequence[Event], fresh: set[bytes]) -> list[Event]
             left.discard(event._packed_id)
             kept.append(event)
     return kept
+
+
+def has_handlers(consumer: str, table: str) -> Steps[bool]:
+    """Return whether the inbox lists handlers for a name, or False if this role cannot read that.
+
+    The catalog is queried first, so that a missing table or privilege does not abort the transaction.
+    """
+    statements = sql.of(table)
+    group_table = sql.tables(with_schema(table))["group"].as_string(None)
+    if not (yield statements["may_find_handlers"], {"table": group_table}):
+        return False
+    return bool((yield statements["find_handlers"], {"consumer": consumer}))
+
+
+def shared_name_error(consumer: str) -> UsageError:
+    """Return the error for a duplicate under the name of a consumer with handlers."""
+    return UsageError(
+        f"claim() met a duplicate under the name {consumer!r}, which belongs to a Consumer with handlers. "
+        "If that Consumer hands its events to this code, the work would never be done",
+        remedy="pass a separate name. If the Consumer is replacing this code, pass shared_name=True",
+    )

@@ -14,7 +14,7 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier, Literal
 
-from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.postgres import table_locks
 from outbox_consumers import sql
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.retention import read_partitions

@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 from psycopg.sql import Identifier, Literal
 
-from outbox_connectors.shared.clients.drivers import Steps
+from outbox_connectors.shared.postgres.drivers import Steps
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxDenied, InboxUnusable

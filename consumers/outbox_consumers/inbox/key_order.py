@@ -33,7 +33,7 @@ from uuid import UUID
 import psycopg
 from psycopg.sql import quote
 
-from outbox_connectors.shared.clients.drivers import PackedIds, Steps
+from outbox_connectors.shared.postgres.drivers import PackedIds, Steps
 from outbox_consumers import sql
 from outbox_consumers.event import Event
 from outbox_consumers.inbox.claims import cursor_of

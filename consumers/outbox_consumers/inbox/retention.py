@@ -23,7 +23,7 @@ import psycopg
 from psycopg import sql as composing
 from psycopg.rows import dict_row, tuple_row
 
-from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.postgres import table_locks
 from outbox_consumers import sql
 from outbox_consumers.errors import RefusedWindow
 from outbox_consumers.inbox.sampling import WHOLE_TABLE, BlockSample

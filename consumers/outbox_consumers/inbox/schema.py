@@ -13,8 +13,8 @@ import psycopg
 from psycopg import errors
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
-from outbox_connectors.shared.clients import table_upgrades
-from outbox_connectors.shared.clients.table_upgrades import AddedColumn
+from outbox_connectors.shared.postgres import table_upgrades
+from outbox_connectors.shared.postgres.table_upgrades import AddedColumn
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.inbox import discard_index

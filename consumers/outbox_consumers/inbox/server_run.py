@@ -15,7 +15,7 @@ import psycopg
 from psycopg.rows import tuple_row
 from psycopg.sql import quote
 
-from outbox_connectors.shared.clients.drivers import sqlstate_of
+from outbox_connectors.shared.postgres.drivers import sqlstate_of
 from outbox_consumers import sql
 
 _NO_SETTING: Final = "the database was restarted or replaced"  # reading a setting with this name fails

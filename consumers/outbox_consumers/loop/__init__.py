@@ -1,9 +1,8 @@
 """The consumer loop: fetch records, handle them in a transaction, save positions and retry failures.
 
 `loop` polls Kafka, `schedule` chooses the next event, and `dispatcher` starts its attempt and acts on the
-outcome. `consumer_name` decides whether a consumer may start, and `handler_history` records what it has
-handled. `progress` decides where each partition continues, and saves the positions. `maintenance` removes
-expired ids from the inbox.
+outcome. `group_member` follows the group's assignments, and `progress` tracks and saves the position in each
+assigned partition.
 
 A consumer has these threads:
 

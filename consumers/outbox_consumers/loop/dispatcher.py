@@ -59,9 +59,9 @@ from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.inbox.server_run import RunCheck, is_other_run
 from outbox_consumers.loop.inbox_tables import InboxTables, Lookup
-from outbox_consumers.loop.position import Partition
 from outbox_consumers.loop.schedule import EventQueue, Schedule
 from outbox_consumers.loop.unpark import ParkedWork, Unparker
+from outbox_consumers.positions.position import Partition
 from outbox_consumers.processes.counters import ConsumerCounters, ParkedCount
 
 log = logging.getLogger("outbox_consumers")

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from confluent_kafka import Message
 
-from outbox_connectors.shared.clients.record_headers import (
+from outbox_connectors.shared.kafka.record_headers import (
     HEADER_ERRORS,
     Headers,
     give_up_headers,
@@ -21,8 +21,8 @@ from outbox_connectors.shared.clients.record_headers import (
 )
 from outbox_consumers.errors import Reject, UntypedRecords
 from outbox_consumers.event import Event, log_fields
+from outbox_consumers.event_ids import ID_HEADER, NIL, TYPE_HEADER, IdentityRules, packed_uuid, unless_blank
 from outbox_consumers.handlers.routes import REJECT_UNREADABLE, Route, Routes
-from outbox_consumers.identity import ID_HEADER, NIL, TYPE_HEADER, IdentityRules, packed_uuid, unless_blank
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records import layout_advice
 from outbox_consumers.records.mapped_event import MappedEvent

@@ -24,19 +24,19 @@ import psycopg
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
-from outbox_connectors.shared.clients.kafka_refusals import Bootstrap, missing_acl
+from outbox_connectors.shared.kafka.connection_watch import ConnectionWatch
+from outbox_connectors.shared.kafka.kafka_refusals import Bootstrap, missing_acl
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.errors import Failed, FencedConsumer, MissingTopic, Unreachable
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.handlers.retry import is_transient
-from outbox_consumers.loop.kafka_log import KafkaLog
-from outbox_consumers.loop.offsets import commit
-from outbox_consumers.loop.position import Partition
+from outbox_consumers.kafka.kafka_log import KafkaLog
+from outbox_consumers.kafka.offsets import commit
+from outbox_consumers.kafka.topic_listing import TopicListing, refused_client
+from outbox_consumers.kafka.topic_patterns import SubscribedTopics
 from outbox_consumers.loop.progress import GroupProgress, PositionChanged, RefusedOffset
-from outbox_consumers.loop.saved_positions import SaveResult
-from outbox_consumers.loop.topic_listing import TopicListing, refused_client
-from outbox_consumers.loop.topic_patterns import SubscribedTopics
+from outbox_consumers.positions.position import Partition
+from outbox_consumers.positions.saved_positions import SaveResult
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")

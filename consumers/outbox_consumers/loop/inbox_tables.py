@@ -18,8 +18,8 @@ from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.database import BookkeepingConnection
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
 from outbox_consumers.inbox.server_run import ServerRun
-from outbox_consumers.loop.handler_history import HistoryRecorder
 from outbox_consumers.loop.unknown_types import UnknownTypes
+from outbox_consumers.names.handler_history import HistoryRecorder
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")

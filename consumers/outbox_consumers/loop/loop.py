@@ -25,9 +25,9 @@ from outbox_consumers.handlers.watchdog import Backlog
 from outbox_consumers.loop.dispatcher import Dispatcher
 from outbox_consumers.loop.event_reader import EventReader, RecordBatch
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember
-from outbox_consumers.loop.position import Partition
 from outbox_consumers.loop.progress import SAVE_SECONDS
 from outbox_consumers.loop.undecoded import UndecodedRecords
+from outbox_consumers.positions.position import Partition
 from outbox_consumers.processes.health import ProcessState
 
 FINISH_SECONDS: Final = 20.0  # for running handlers, at a stop and when their partition is revoked

@@ -20,7 +20,7 @@ from urllib.parse import unquote
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
-from outbox_connectors.shared.clients.committed_offsets import CommittedOffset, copy_of_position
+from outbox_connectors.shared.kafka.committed_offsets import CommittedOffset, copy_of_position
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_connectors.shared.text.formatting import count
 from outbox_connectors.shared.text.quantities import some_of
@@ -29,17 +29,18 @@ from outbox_consumers.errors import Stopped
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.database import BookkeepingConnection
 from outbox_consumers.inbox.server_run import ServerRun
-from outbox_consumers.loop.group_registration import GroupRegistration
-from outbox_consumers.loop.handled_events import ALL_TYPES
-from outbox_consumers.loop.handler_history import HistoryRecorder
-from outbox_consumers.loop.offsets import (
+from outbox_consumers.kafka.offsets import (
     REQUEST_SECONDS,
     OffsetRules,
     read_committed_offsets,
     read_ends,
     read_held,
 )
-from outbox_consumers.loop.position import (
+from outbox_consumers.kafka.topic_listing import TopicListing
+from outbox_consumers.names.group_registration import GroupRegistration
+from outbox_consumers.names.handled_events import ALL_TYPES
+from outbox_consumers.names.handler_history import HistoryRecorder
+from outbox_consumers.positions.position import (
     MAX_DEBTS,
     Debt,
     Partition,
@@ -49,8 +50,7 @@ from outbox_consumers.loop.position import (
     is_owed,
     stored_name,
 )
-from outbox_consumers.loop.saved_positions import SavedPositions, SaveResult
-from outbox_consumers.loop.topic_listing import TopicListing
+from outbox_consumers.positions.saved_positions import SavedPositions, SaveResult
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.skipped_types import OTHER_TYPES
 

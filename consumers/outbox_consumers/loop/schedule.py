@@ -18,7 +18,7 @@ from confluent_kafka import Message
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory
 from outbox_consumers.loop.inbox_tables import Lookup
-from outbox_consumers.loop.position import Partition
+from outbox_consumers.positions.position import Partition
 
 
 @dataclass(slots=True, eq=False)

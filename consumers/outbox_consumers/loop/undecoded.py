@@ -9,7 +9,7 @@ from confluent_kafka import Message
 
 from outbox_consumers.failures.dead_letter import FailureHistory
 from outbox_consumers.loop.group_member import partition_of
-from outbox_consumers.loop.position import Partition
+from outbox_consumers.positions.position import Partition
 
 
 @dataclass(slots=True)

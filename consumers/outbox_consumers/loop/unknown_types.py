@@ -24,14 +24,14 @@ from confluent_kafka import Message
 
 from outbox_consumers import sql
 from outbox_consumers.event import Event
+from outbox_consumers.event_ids import NIL
 from outbox_consumers.handlers.routes import Routes
-from outbox_consumers.identity import NIL
 from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
 from outbox_consumers.loop.event_reader import RecordBatch
 from outbox_consumers.loop.group_member import partition_of
-from outbox_consumers.loop.position import Debt, Partition, ignored_names, stored_name
 from outbox_consumers.loop.progress import SAVE_SECONDS, GroupProgress
-from outbox_consumers.loop.saved_positions import cancel_debts
+from outbox_consumers.positions.position import Debt, Partition, ignored_names, stored_name
+from outbox_consumers.positions.saved_positions import cancel_debts
 from outbox_consumers.processes.skipped_types import MAX_TYPES, OTHER_TYPES
 
 READ_SECONDS: Final = 5.0  # between two reads of the types that other processes have stored

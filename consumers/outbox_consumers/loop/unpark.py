@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from itertools import takewhile
 from typing import Final
 
-from outbox_connectors.shared.clients.drivers import run
+from outbox_connectors.shared.postgres.drivers import run
 from outbox_consumers.errors import IncompatiblePayload, Reject
 from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.classification import (

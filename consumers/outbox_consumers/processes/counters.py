@@ -16,9 +16,7 @@ from typing import Final, Protocol
 
 from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, Message
 
-from outbox_connectors.shared.service.metrics import (
-    Distribution,
-)
+from outbox_connectors.shared.service.metrics import Distribution
 from outbox_consumers.processes.skipped_types import SkippedTypes
 
 BOUNDS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 7200.0)

@@ -8,12 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from outbox_connectors.shared.service.metrics import (
-    Distribution,
-    MetricReading,
-    labelled,
-    readings_by,
-)
+from outbox_connectors.shared.service.metrics import Distribution, MetricReading, labelled, readings_by
 from outbox_consumers.processes.counters import ConsumerCounters, ParkedCount
 
 # These counters share one metric with an `outcome` label. Every other counter has its own metric.

@@ -9,7 +9,7 @@ from typing import Final
 
 from confluent_kafka import Message
 
-from outbox_connectors.shared.clients.record_headers import read_headers
+from outbox_connectors.shared.kafka.record_headers import read_headers
 from outbox_consumers.errors import Reject, UnreadablePayload
 from outbox_consumers.records.record_fields import RecordFields, has_schema
 from outbox_consumers.records.record_layout import RecordLayout

@@ -11,7 +11,7 @@ from confluent_kafka import Message
 from outbox_connectors.event.payload_classes import to_json
 from outbox_consumers.errors import IncompatiblePayload, Reject, UnreadablePayload, UsageError
 from outbox_consumers.event import Event, decoded_text
-from outbox_consumers.identity import IdentityRules, identity_of, unless_blank
+from outbox_consumers.event_ids import IdentityRules, identity_of, unless_blank
 from outbox_consumers.records.record_fields import RecordFields, parse_time
 from outbox_consumers.records.record_layout import RecordLayout
 

@@ -15,7 +15,7 @@ from uuid import UUID
 from confluent_kafka import Message
 from confluent_kafka.serialization import Deserializer, MessageField, SerializationContext, SerializationError
 
-from outbox_connectors.shared.clients.record_headers import Headers, header_value, read_headers
+from outbox_connectors.shared.kafka.record_headers import Headers, header_value, read_headers
 from outbox_consumers.errors import UnreadablePayload
 from outbox_consumers.records.record_layout import Decoder, FieldLocation, RecordLayout
 

@@ -10,7 +10,7 @@ from enum import Enum, auto
 
 from confluent_kafka import Message
 
-from outbox_consumers.identity import USUAL, IdentityRules, packed_uuid, scoped_id, unscoped_id
+from outbox_consumers.event_ids import USUAL, IdentityRules, packed_uuid, scoped_id, unscoped_id
 from outbox_consumers.records.mapped_event import read_event
 from outbox_consumers.records.record_layout import RecordLayout
 

@@ -8,8 +8,8 @@ from typing import Final, LiteralString
 
 from psycopg import sql
 
-from outbox_connectors.shared.clients import statements
-from outbox_connectors.shared.clients.table_schemas import with_schema
+from outbox_connectors.shared.postgres import statements
+from outbox_connectors.shared.postgres.table_schemas import with_schema
 
 PARKED_SUFFIX: Final = " (parked)"  # follows the consumer's name in the job table's rows of parked events
 WEBHOOKS_CONSUMER: Final = "outbox-webhooks"  # the consumer in the rows of all webhook deliveries

@@ -22,10 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import psycopg
 
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.shared.service.metrics import (
-    MetricReading,
-    readings_by,
-)
+from outbox_connectors.shared.service.metrics import MetricReading, readings_by
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.durable.job_application import MonitoredWorker

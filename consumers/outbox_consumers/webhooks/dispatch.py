@@ -28,9 +28,9 @@ from outbox_consumers.handlers.database import Database, Dsn, Status, locate_tab
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.settings import Expired, Policies, Timeouts, stall_limit
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, hold_claims
-from outbox_consumers.loop.handled_events import ALL_TYPES
-from outbox_consumers.loop.maintenance import IdRetention
-from outbox_consumers.loop.offsets import Start
+from outbox_consumers.kafka.offsets import Start
+from outbox_consumers.maintenance import IdRetention
+from outbox_consumers.names.handled_events import ALL_TYPES
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
 from outbox_consumers.webhooks.addresses import Resolve, resolve_host

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
-from outbox_connectors.shared.clients.secret_reference import FORMS, REFERENCE, resolve
+from outbox_connectors.shared.secret_reference import FORMS, REFERENCE, resolve
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.errors import UsageError
 

@@ -17,7 +17,7 @@ from psycopg.rows import dict_row
 from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from outbox_connectors.errors import Refused
-from outbox_connectors.shared.clients.table_schemas import with_schema
+from outbox_connectors.shared.postgres.table_schemas import with_schema
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_consumers import sql

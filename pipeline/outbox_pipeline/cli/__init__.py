@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from outbox_connectors.definition import Definition
-    from outbox_pipeline.handle import Pipeline
-    from outbox_pipeline.operations.adopt.observation import Observer
+    from outbox_pipeline.adopt.observation import Observer
+    from outbox_pipeline.live_pipeline import Pipeline
 
 # heading in --help -> name -> (module:attribute, line in --help)
 _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
@@ -43,8 +43,8 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "apply": ("provision:apply", "Create or change the pipeline's objects, and check that it delivers."),
         "watch": ("watch:watch", "Monitor the pipeline and keep its slot advancing."),
         "relay": ("relay:relay_", "Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect."),
-        "consume": ("consume:consume", "Run a consumer application."),
-        "check": ("deployment:check", "Check how a consumer's new code would handle real events."),
+        "consume": ("consumers.consume:consume", "Run a consumer application."),
+        "check": ("consumers.deployment:check", "Check how a consumer's new code would handle real events."),
         "tail": ("events:tail", "Print the events that arrive on Kafka."),
         "send": ("events:send", "Write one event into the outbox."),
     },
@@ -52,7 +52,7 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "init": ("definition_file:init", "Write a commented definition file to start with."),
         "adopt": ("adopt:adopt", "Write a definition file for an outbox that already exists."),
         "ddl": ("provision:ddl", "Print the SQL that creates the outbox tables, for a migration."),
-        "inbox": ("inbox:inbox", "Create, inspect and maintain a consumer's inbox table."),
+        "inbox": ("consumers.inbox:inbox", "Create, inspect and maintain a consumer's inbox table."),
         "render": ("provision:render", "Print the connector's configuration."),
         "doctor": ("checks:doctor", "Check server, privileges, connector and versions for known problems."),
     },
@@ -66,13 +66,16 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "write-off": ("recovery:write_off_", "Accept the loss of missing events and record the reason."),
         "replay": ("retained_rows:replay_", "Publish retained events again, with the same ids."),
-        "rewind": ("rewind:rewind_", "Rewind a consumer group so that it reads earlier events again."),
-        "dead-letters": ("dead_letters:dead_letters", "List, retry and discard dead letters."),
+        "rewind": (
+            "consumers.rewind:rewind_",
+            "Rewind a consumer group so that it reads earlier events again.",
+        ),
+        "dead-letters": ("consumers.dead_letters:dead_letters", "List, retry and discard dead letters."),
         "slots": ("status:slots", "List every slot on the server and the WAL it keeps."),
     },
     "Operating": {
         "connectors": ("connectors:connectors", "Register, inspect and control connectors on Kafka Connect."),
-        "webhooks": ("webhooks:webhooks", "Manage webhook endpoints and their deliveries."),
+        "webhooks": ("consumers.webhooks:webhooks", "Manage webhook endpoints and their deliveries."),
         "alerts": ("alerts:alerts", "Print Prometheus alert rules for the pipeline."),
         "dashboard": ("alerts:dashboard", "Print the Grafana dashboard as JSON."),
         "prune": (
@@ -195,7 +198,7 @@ class Invocation:
 
     def open_pipeline(self, *, waits_for_locks: bool = True) -> AbstractContextManager[Pipeline]:
         """Open the pipeline's connections, in a session that is named after the command."""
-        from outbox_pipeline.handle import open_pipeline
+        from outbox_pipeline.live_pipeline import open_pipeline
 
         return open_pipeline(
             self.load_definition(),
@@ -239,7 +242,7 @@ class Invocation:
 
     def observer(self) -> Observer:
         """Return an Observer, which derives definitions from the servers when there is no file."""
-        from outbox_pipeline.operations.adopt.observation import Observer
+        from outbox_pipeline.adopt.observation import Observer
 
         return Observer(
             self.url, str(self.command), os.environ, output.print_progress, self.definition_for_logins
@@ -565,7 +568,7 @@ def as_own_error(error: Exception) -> Exception:
     if "confluent_kafka" in sys.modules:
         from confluent_kafka import KafkaException
 
-        from outbox_connectors.shared.clients.watermarks import LEADER_MOVED
+        from outbox_connectors.shared.kafka.watermarks import LEADER_MOVED
 
         if isinstance(error, KafkaException):
             if error.args[0].code() in LEADER_MOVED:

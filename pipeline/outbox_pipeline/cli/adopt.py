@@ -14,12 +14,12 @@ from outbox_connectors.definition_file import starting_file
 from outbox_connectors.errors import UsageError
 from outbox_connectors.findings import Severity
 from outbox_connectors.shared.text.shell import outboxctl
+from outbox_pipeline.adopt import adoption, report
+from outbox_pipeline.adopt.description import AdoptionChoices, access_from
+from outbox_pipeline.adopt.report import AdoptionReport
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.connect import connector_files
-from outbox_pipeline.operations.adopt import adoption, report
-from outbox_pipeline.operations.adopt.description import AdoptionChoices, access_from
-from outbox_pipeline.operations.adopt.report import AdoptionReport
 
 _URL_OR_TABLE = (
     "pass --url. Use --file if Connect has no REST API, or --table if no connector reads the outbox"

@@ -19,16 +19,19 @@ from outbox_consumers import sql
 from outbox_consumers.application.account import Account, EventState, StateReason, sees_all_entries
 from outbox_consumers.application.topics import type_text
 from outbox_consumers.handlers.database import find_qualified_name
-from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
-from outbox_pipeline.cli.account import AuditedInbox, DeliveredEvents
-from outbox_pipeline.cli.account_findings import Repairs, finding_lines
-from outbox_pipeline.cli.consumer_database import AuditedConsumer, load_audited_consumer
+from outbox_pipeline.auditing import audit
+from outbox_pipeline.auditing.audit import audit_confirms
+from outbox_pipeline.auditing.spool import open_spool
+from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.consumers import consumer_database
+from outbox_pipeline.cli.consumers.consumer_database import load_audited_consumer
+from outbox_pipeline.cli.findings import finding_lines
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import audit
-from outbox_pipeline.operations.audit import audit_confirms
-from outbox_pipeline.operations.spool import open_spool
+from outbox_pipeline.inbox_audit.audited_inbox import AuditedInbox, DeliveredEvents
+from outbox_pipeline.inbox_audit.repairs import Repairs
+from outbox_pipeline.inbox_audit.selection import AuditedConsumer
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import outbox_shape, trust
 

@@ -11,18 +11,19 @@ from outbox_connectors.checks.finding_kinds import mentioned
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Finding, Severity
-from outbox_connectors.shared.clients.table_locks import TableBusy
+from outbox_connectors.shared.postgres.table_locks import TableBusy
 from outbox_pipeline.cli import Invocation, output, pass_invocation, status
 from outbox_pipeline.cli.options import all_findings_option
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.cli.provision import open_for_provisioning, set_up_relay
+from outbox_pipeline.cli.provision import open_for_provisioning
 from outbox_pipeline.cli.secret_options import connection_string
-from outbox_pipeline.connect import identity
-from outbox_pipeline.operations import doctor as examination
-from outbox_pipeline.operations import failover_check as failover
-from outbox_pipeline.operations.doctor import Report
+from outbox_pipeline.connect import source_database
+from outbox_pipeline.diagnostics import doctor as examination
+from outbox_pipeline.diagnostics import failover_check as failover
+from outbox_pipeline.diagnostics.doctor import Report
 from outbox_pipeline.servers.postgres import locks
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
+from outbox_pipeline.switching.relay_set_up import set_up_relay
 from outbox_pipeline.watch.output import layout
 
 
@@ -63,7 +64,7 @@ def _examine_setup(definition: Definition) -> Report:
     if not definition.ownership.has_outbox:
         return examination.examine_without_outbox(definition)
     with open_for_provisioning(definition, waits_for_locks=False) as pipeline:
-        if identity.is_meant_for_relay(pipeline.conn, definition):
+        if source_database.is_meant_for_relay(pipeline.conn, definition):
             return examination.examine_relayed(pipeline, set_up_relay(pipeline, dry_run=True))
         return examination.examine(pipeline)
 

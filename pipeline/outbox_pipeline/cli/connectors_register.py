@@ -34,7 +34,7 @@ from outbox_pipeline.connect.connector_files import ConnectorFile
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.registration import Registration
 from outbox_pipeline.connect.transport import NoConnectApi, ReadOnlyConnect
-from outbox_pipeline.handle import silent
+from outbox_pipeline.live_pipeline import silent
 from outbox_pipeline.registration import connector_review, connector_update
 from outbox_pipeline.registration.deployments import (
     ConnectorDeployment,

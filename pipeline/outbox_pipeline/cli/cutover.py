@@ -7,11 +7,12 @@ import click
 from outbox_connectors.definition import MAX_SHARDS
 from outbox_connectors.errors import Unreachable, UsageError
 from outbox_connectors.shared.text.shell import outboxctl, sentence
+from outbox_pipeline import copies, reshard
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import dry_run_option, moment
 from outbox_pipeline.cli.output import CommandResult
-from outbox_pipeline.operations import identity, reshard, switch, take_over
 from outbox_pipeline.servers.state.publisher import read_evidence
+from outbox_pipeline.switching import switch, take_over
 
 _START_RELAY = sentence("the relay is the publisher now: start {}", outboxctl("relay"))
 _START_WATCH = sentence(
@@ -75,7 +76,7 @@ def switch_(
         return _take_over_from_poller(invocation, published, dry_run)
     with invocation.open_pipeline() as pipeline:
         try:
-            identity.refuse_copy(pipeline, ask_connect=publisher == "cdc" or not switch.is_relayed(pipeline))
+            copies.refuse_copy(pipeline, ask_connect=publisher == "cdc" or not switch.is_relayed(pipeline))
         except Unreachable:
             switch.check_relay(pipeline)  # a pipeline that has never had a connector may have no Connect
             raise
@@ -100,7 +101,7 @@ def switch_(
 def _take_over_from_poller(invocation: Invocation, condition: str, dry_run: bool) -> CommandResult:
     definition = invocation.load_definition()
     with invocation.open_pipeline() as pipeline:
-        identity.refuse_copy(pipeline, ask_connect=False)
+        copies.refuse_copy(pipeline, ask_connect=False)
         found = (take_over.plan if dry_run else take_over.take_over)(pipeline, condition)
     if found and found.inverted:
         output.print_warning(
@@ -141,7 +142,7 @@ def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bo
     """
     definition, begin = invocation.load_definition(), moment(since)
     with invocation.open_pipeline() as pipeline, reshard.hold_lock(pipeline):
-        identity.refuse_copy(pipeline)
+        copies.refuse_copy(pipeline)
         planned = reshard.plan(pipeline, shards)
         show = invocation.tell if dry_run else output.print_progress
         for number, step in enumerate(planned.steps(), 1):

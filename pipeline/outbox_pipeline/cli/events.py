@@ -67,7 +67,7 @@ def send(
     transaction that changes their data.
     """
     from outbox_pipeline import outbox
-    from outbox_pipeline.operations import send as sending  # imports psycopg, which tail does not need
+    from outbox_pipeline.events import send as sending  # imports psycopg, which tail does not need
 
     definition = invocation.load_definition()
     event = outbox.event(

@@ -3,53 +3,39 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from contextlib import contextmanager
 from typing import Any
 
 import click
 import psycopg
 
 from outbox_connectors.connector import strimzi
-from outbox_connectors.connector.harmless_values import shown_config
 from outbox_connectors.connector.profile import reasons
-from outbox_connectors.connector.profile import render as render_connector
 from outbox_connectors.connector.versions import ASSUMED, PROVISIONING, Version
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_file import preserved_properties
-from outbox_connectors.errors import (
-    ExitCode,
-    Refused,
-    Unreachable,
-    Unsupported,
-    UsageError,
-    error_documents,
-)
+from outbox_connectors.errors import ExitCode, Unreachable, Unsupported, UsageError, error_documents
 from outbox_connectors.shared.text.escaping import json_text
-from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_connectors.shared.text.shell import outboxctl
-from outbox_pipeline import provision
+from outbox_pipeline import copies, provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.options import yes_option
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
-from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.destinations.kafka import event_topics
-from outbox_pipeline.handle import Pipeline, open_pipeline
-from outbox_pipeline.operations import identity
-from outbox_pipeline.provision import (
-    auxiliary,
-    debezium_connector,
-    delivery_check,
-    external_connector,
-    newer_servers,
-)
+from outbox_pipeline.live_pipeline import Pipeline, open_pipeline
+from outbox_pipeline.provision import debezium_connector, delivery_check, external_connector, newer_servers
 from outbox_pipeline.provision import destroy as destruction
-from outbox_pipeline.provision.pipeline import awaits_operator, refuse_blocked
-from outbox_pipeline.servers import postgres, time_limits
+from outbox_pipeline.provision.pipeline import awaits_operator, needs_configuration
+from outbox_pipeline.provision.rendering import (
+    check_resource_names,
+    find_debezium_version,
+    read_postgres_major,
+    render_config,
+)
+from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import APPLY, Plan, Removal, State
 from outbox_pipeline.servers.postgres.step_sql import SEARCH_PATH
-from outbox_pipeline.servers.state import origin, publisher
-from outbox_pipeline.servers.state.relay_names import relay_names
+from outbox_pipeline.servers.state import publisher
+from outbox_pipeline.switching.relay_set_up import is_relayed, set_up_relay
 
 _COLOURS = {State.PRESENT: "green", State.MISSING: "yellow", State.DIFFERENT: "yellow", State.BLOCKED: "red"}
 
@@ -112,22 +98,9 @@ def plan(invocation: Invocation, as_sql: bool, add_partitions: bool) -> CommandR
 
 def _plan(definition: Definition, add_partitions: bool) -> Plan:
     with open_for_provisioning(definition, only_look=definition.has_kafka, waits_for_locks=False) as pipeline:
-        if not definition.has_kafka or _is_relayed(pipeline):
+        if not definition.has_kafka or is_relayed(pipeline):
             return set_up_relay(pipeline, dry_run=True, add_partitions=add_partitions)
         return provision.plan(pipeline, add_partitions=add_partitions)
-
-
-def _is_relayed(pipeline: Pipeline) -> bool:
-    """Return whether the relay publishes the outbox.
-
-    Returns False if the database is a copy or the table is untrusted. `provision.plan` reports both cases.
-    """
-    conn, definition = pipeline.conn, pipeline.definition
-    try:
-        current = publisher.read_current(conn, definition)
-    except Refused:
-        return False
-    return current is publisher.Publisher.RELAY and not origin.read(conn, definition).difference
 
 
 def _plan_of_several(invocation: Invocation, add_partitions: bool) -> CommandResult:
@@ -186,7 +159,7 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     definition = invocation.load_definition()
     with open_for_provisioning(definition) as pipeline:
         relayed = publisher.read_current(pipeline.conn, definition) is publisher.Publisher.RELAY
-        identity.refuse_copy(pipeline, ask_connect=not relayed)
+        copies.refuse_copy(pipeline, ask_connect=not relayed)
         if relayed:
             return _apply_for_relay(pipeline, dry_run=dry_run, add_partitions=add_partitions)
 
@@ -201,7 +174,7 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
         # This waits up to two minutes for the pipeline's lock. `done` has the states from before the changes.
         done = provision.apply(pipeline, add_partitions=add_partitions)
         _note_newer_servers(pipeline)
-        if not definition.connect.has_api and _needs_configuration(definition, done):
+        if not definition.connect.has_api and needs_configuration(definition, done):
             return _hand_over(pipeline, done)
         if awaits_operator(definition, done):
             title = "applied, except for the connector, which a Kubernetes operator manages:"
@@ -236,18 +209,6 @@ def _note_newer_servers(pipeline: Pipeline, *, ask_connect: bool = True) -> None
         pipeline.on_progress(f"note: {finding.cause}")
 
 
-def _needs_configuration(definition: Definition, done: Plan) -> bool:
-    """Return whether the configuration of an external connector has to be deployed.
-
-    This is the case if the connector is not running or the heartbeat table is new. `done` holds the states
-    from before `apply`, so a table listed there as missing has just been created.
-    """
-    new_heartbeat_table = any(
-        planned.kind == auxiliary.HEARTBEAT and planned.state is State.MISSING for planned in done.objects
-    )
-    return new_heartbeat_table or awaits_operator(definition, done)
-
-
 def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
     """Return the result of `apply` for an externally managed connector, with exit code 3.
 
@@ -255,7 +216,7 @@ def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
     reader. Queries PostgreSQL for its version and the state of the slot.
     """
     major = postgres.server_major(pipeline.conn)
-    config = _render_config(pipeline.definition, ASSUMED, major, show_secrets=False)
+    config = render_config(pipeline.definition, ASSUMED, major, show_secrets=False, warn=output.print_warning)
     connector = {"name": pipeline.connector, "config": config}
     unread_slots = [] if external_connector.is_reading(pipeline) else [pipeline.slot]
 
@@ -270,32 +231,6 @@ def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
 
     document = {**done.document(), "proof": None, "connectors": [connector], "unread_slots": unread_slots}
     return CommandResult(document, lines, ExitCode.DIFFERENT)
-
-
-def set_up_relay(pipeline: Pipeline, *, dry_run: bool, add_partitions: bool = False) -> Plan:
-    """Plan or create the objects of a pipeline that the relay publishes.
-
-    This includes the objects in the destination's broker. Unless `dry_run` is set, waits up to two minutes
-    for the pipeline's lock, and commits each change separately. Returns the states from before the changes.
-    """
-    from outbox_pipeline.operations import switch
-    from outbox_pipeline.relay import relay_objects  # imports the whole relay
-
-    conn, definition = pipeline.conn, pipeline.definition
-    options = replace(relay_objects.read_current_options(conn, definition), add_partitions=add_partitions)
-    if dry_run:
-        return relay_objects.plan(conn, definition, options)
-
-    with ExitStack() as paused:
-        planned = relay_objects.plan(conn, definition, options).objects if add_partitions else ()
-        if event_topics.adds_partitions(planned):
-            # A running producer would keep using the old partition count at first, and then move keys to
-            # other partitions mid-stream. A worker that has lost its database session creates new producers.
-            refuse_blocked(planned)
-            pipeline.on_progress("pausing any running relay, which will log a lost session and reconnect")
-            paused.enter_context(pipeline.hold_lock())
-            paused.enter_context(switch.keep_workers_out(conn, relay_names(definition)))
-        return relay_objects.init(conn, definition, options, on_progress=output.print_progress)
 
 
 def _apply_result(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -> CommandResult:
@@ -364,11 +299,11 @@ def destroy(
         removals = destruction.plan(pipeline, data=data, skip=skip)
         if _removes_outside_postgres(definition, skip):
             try:
-                identity.refuse_copy(pipeline, deletes=True)  # a reachable Connect may reveal a copy
+                copies.refuse_copy(pipeline, deletes=True)  # a reachable Connect may reveal a copy
             except Unreachable:
                 if destruction.CONNECT not in skip:
                     raise
-                identity.refuse_copy(pipeline, ask_connect=False, deletes=True)
+                copies.refuse_copy(pipeline, ask_connect=False, deletes=True)
 
         rows = [(removal.action, removal.kind, removal.name, removal.why) for removal in removals]
         invocation.show(CommandResult(None, output.table(rows, ("ACTION", "KIND", "NAME", "WHY"))))
@@ -463,18 +398,20 @@ def render(
 
     definition = invocation.load_definition()
     if file_format == "strimzi":
-        _check_resource_names(definition, {"--cluster": cluster, "--kafka-cluster": kafka_cluster})
+        check_resource_names(definition, {"--cluster": cluster, "--kafka-cluster": kafka_cluster})
 
-    version = _find_debezium_version(definition, debezium_text)
+    version = find_debezium_version(definition, debezium_text)
     if shortfall := PROVISIONING.shortfall(version, None):
         raise Unsupported(shortfall, remedy=PROVISIONING.remedy)
-    postgres_major = _read_postgres_major(definition) if major is None else major
+    postgres_major = read_postgres_major(definition) if major is None else major
 
     if explain:
         return _explanation_result(definition, version, postgres_major)
 
     configs = {
-        shard.connect.connector: _render_config(shard, version, postgres_major, show_secrets)
+        shard.connect.connector: render_config(
+            shard, version, postgres_major, show_secrets, warn=output.print_warning
+        )
         for shard in definition.shards
     }
     if file_format == "json":
@@ -491,77 +428,8 @@ def render(
     return CommandResult(resource_list if file_format == "strimzi" else _one_or_all(resources), lines)
 
 
-def _check_resource_names(definition: Definition, clusters: dict[str, str]) -> None:
-    """Raise UsageError if Kubernetes would not accept the name of a cluster or of the connector.
-
-    `clusters` maps each option name to its value.
-    """
-    for where, name in {**clusters, "connect.connector": definition.connect.connector}.items():
-        if not strimzi.is_resource_name(name):
-            remedy = "use lower case letters, digits, '-' and '.'"
-            raise UsageError(f"{name!r} is not a name that Kubernetes accepts", where=where, remedy=remedy)
-
-
 def _one_or_all(documents: list[dict[str, Any]]) -> object:
     return documents[0] if len(documents) == 1 else documents
-
-
-def _render_config(shard: Definition, version: Version, major: int, show_secrets: bool) -> dict[str, str]:
-    """Return the configuration of a shard's connector for printing. `major` is PostgreSQL's version.
-
-    Properties that are stored only in Kafka Connect are replaced with a placeholder. Secrets are masked
-    unless `show_secrets` is set. A warning is printed in both cases.
-    """
-    config = render_connector(shard, debezium=version, postgres_major=major)
-    preserve = shard.connect.preserve
-    config = preserved_properties.to_store(config, preserve, dict.fromkeys(preserve, HIDDEN))
-    for key in (key for key in preserve if config.get(key) == HIDDEN):
-        output.print_warning(
-            f"{key} is stored only in Kafka Connect: replace {HIDDEN} before you use the output"
-        )
-    return config if show_secrets else _mask_secrets(config)
-
-
-def _mask_secrets(config: dict[str, str]) -> dict[str, str]:
-    masked = shown_config(config)
-    if hidden := [key for key in masked if masked[key] != config.get(key)]:
-        output.print_warning(
-            f"masked: {', '.join(hidden)}; to register this output, print it with render --show-secrets"
-        )
-    return masked
-
-
-def _find_debezium_version(definition: Definition, text: str | None) -> Version:
-    """Parse `text`, the value of --debezium, or query Kafka Connect for the version if it is None.
-
-    Returns ASSUMED if Kafka Connect has no REST API. Raises Unreachable if the connector's plugin is not
-    installed.
-    """
-    if text is not None:
-        try:
-            return Version.parse(text)
-        except ValueError:
-            raise UsageError(
-                f"not a Debezium version: {text!r}", remedy="use a value such as 3.7.0.Final"
-            ) from None
-
-    if not definition.connect.has_api:
-        return ASSUMED
-
-    with ConnectClient(definition.connect, patience=time_limits.PLAN_REBALANCE) as client:
-        version = client.debezium_version()
-        if version is None:
-            raise Unreachable(
-                "no Debezium PostgreSQL connector is installed",
-                where=client.where,
-                remedy="install it, or pass --debezium VERSION",
-            )
-    return version
-
-
-def _read_postgres_major(definition: Definition) -> int:
-    with postgres.connect_as_admin(definition, "outboxctl", only_look=True) as conn:
-        return postgres.server_major(conn)
 
 
 def _explanation_result(definition: Definition, version: Version, major: int) -> CommandResult:

@@ -14,10 +14,11 @@ from outbox_connectors.errors import ExitCode, Failed, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import count
 from outbox_connectors.shared.text.shell import outboxctl
+from outbox_pipeline.auditing.audit import MAX_LISTED
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.account_findings import finding_lines
 from outbox_pipeline.cli.audit import audit_lines, id_lines
 from outbox_pipeline.cli.cutover import delivered_until_option
+from outbox_pipeline.cli.findings import finding_lines
 from outbox_pipeline.cli.options import (
     FiniteRange,
     dry_run_option,
@@ -27,9 +28,8 @@ from outbox_pipeline.cli.options import (
     yes_option,
 )
 from outbox_pipeline.cli.output import CommandResult
-from outbox_pipeline.operations import missing_rows, recover
-from outbox_pipeline.operations.audit import MAX_LISTED
-from outbox_pipeline.operations.missing_rows import WriteOff
+from outbox_pipeline.recovery import missing_rows, recover
+from outbox_pipeline.recovery.missing_rows import WriteOff
 from outbox_pipeline.servers.postgres.positions import RECOVER
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state.gap_table import Gap

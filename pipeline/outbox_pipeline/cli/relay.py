@@ -17,9 +17,9 @@ from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import log_format_option, moved_option
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.connect import identity
+from outbox_pipeline.connect import source_database
 from outbox_pipeline.destinations import destination_of
-from outbox_pipeline.operations import relay_maintenance
+from outbox_pipeline.maintenance import relay_maintenance
 from outbox_pipeline.relay import dead_letters, other_databases, relay_objects
 from outbox_pipeline.relay.health import RelayCounters
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, DEFAULT_STRIPES, MAX_BATCH, MAX_STRIPES
@@ -178,7 +178,7 @@ def _init(
     definition = invocation.load_definition()
     with postgres.connect_as_admin(definition, "outboxctl relay", waits_for_locks=True) as conn:
         if not moved:
-            identity.refuse_other_database(conn, definition, None)
+            source_database.refuse_other_database(conn, definition, None)
         number = stripes or relay_objects.read_current_options(conn, definition).stripes
         options = relay_objects.SetUpOptions(number, notify=notify)
         if dry_run:

@@ -9,10 +9,12 @@ import click
 from outbox_connectors.errors import UsageError
 from outbox_connectors.shared.text.formatting import count
 from outbox_connectors.shared.text.shell import outboxctl
+from outbox_pipeline import copies
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.operations import identity, maintenance, prune, replay
+from outbox_pipeline.events import replay
+from outbox_pipeline.maintenance import prune, routine
 from outbox_pipeline.servers.postgres import outbox_shape
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.state import publisher
@@ -61,7 +63,7 @@ def replay_(
         selection = _selection(outbox_shape.read(pipeline.conn, pipeline.definition.outbox), **conditions)
 
         relayed = publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
-        identity.refuse_copy(pipeline, ask_connect=not relayed)
+        copies.refuse_copy(pipeline, ask_connect=not relayed)
 
         if selection.ids:
             replay.check_ids(pipeline, selection.ids)
@@ -114,7 +116,7 @@ def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
     long-running transaction would prevent VACUUM from removing the deleted rows.
     """
     with invocation.open_pipeline() as pipeline:
-        done = maintenance.run(pipeline, dry_run=dry_run)
+        done = routine.run(pipeline, dry_run=dry_run)
 
     document = {**done.pruned.document(), "created_partitions": list(done.created), "dry_run": dry_run}
     lines = list(_pruned_lines(done.pruned, dry_run))

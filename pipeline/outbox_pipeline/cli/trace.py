@@ -21,12 +21,14 @@ from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_consumers.application import account
 from outbox_consumers.application.account import ConsumerProgress, InboxEntry, StateReason, StoredConsumer
 from outbox_consumers.application.stored_jobs import find_jobs
-from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation, trace_chain
-from outbox_pipeline.cli.account import AuditedInbox
-from outbox_pipeline.cli.consumer_database import AuditedConsumer, load_audited_consumer
+from outbox_pipeline.cli import Invocation, output, pass_invocation, trace_chain
+from outbox_pipeline.cli.consumers.consumer_database import load_audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment
 from outbox_pipeline.cli.output import CommandResult, Lines
-from outbox_pipeline.operations.trace import Trace, Traces, Wanted, trace
+from outbox_pipeline.events.trace import Trace, Traces, Wanted, trace
+from outbox_pipeline.inbox_audit import inbox_session
+from outbox_pipeline.inbox_audit.audited_inbox import AuditedInbox
+from outbox_pipeline.inbox_audit.selection import AuditedConsumer
 from outbox_pipeline.reconciliation import Outcome
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.kafka.topic_reader import text
@@ -186,8 +188,8 @@ def _find_jobs(consumer: AuditedConsumer, wanted: Wanted, job_id: str | None) ->
 
     conditions = {name: getattr(wanted, name) for name in ("key", "correlation", "since", "limit")}
     with (
-        consumer_database.connect(consumer.dsn.value, "trace", consumer.table) as conn,
-        consumer_database.explaining_inbox_errors(conn, consumer.table),
+        inbox_session.connect(consumer.dsn.value, "trace", consumer.table) as conn,
+        inbox_session.explaining_inbox_errors(conn, consumer.table),
     ):
         jobs = find_jobs(conn, consumer.table, consumer.name, job_id=job_id, **conditions)
     for job in jobs:
@@ -212,7 +214,7 @@ def _is_text(*values: object) -> bool:
 def _read_inbox_states(
     consumer: AuditedConsumer, definition: Definition, events: Sequence[Trace]
 ) -> Sequence[list[Document]]:
-    with consumer_database.connect(consumer.dsn.value, "trace", consumer.table) as conn:
+    with inbox_session.connect(consumer.dsn.value, "trace", consumer.table) as conn:
         inbox = AuditedInbox(conn, consumer, definition)
         topics = {record.topic for event in events for record in event.records}
         progress = inbox.read_progress(topics)

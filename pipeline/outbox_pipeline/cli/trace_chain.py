@@ -9,7 +9,7 @@ from outbox_connectors.shared.text.escaping import excerpt
 from outbox_connectors.shared.text.formatting import count
 from outbox_consumers.application.account import StateReason
 from outbox_pipeline.cli.output import Lines
-from outbox_pipeline.operations.causal_order import in_causal_order
+from outbox_pipeline.events.causal_order import in_causal_order
 
 Document = dict[str, Any]
 

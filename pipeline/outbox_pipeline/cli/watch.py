@@ -31,7 +31,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pip
 from outbox_pipeline.cli.options import FiniteRange, log_format_option
 from outbox_pipeline.cli.output import NOTHING, CommandResult
 from outbox_pipeline.cli.secret_options import notify_option
-from outbox_pipeline.operations.maintenance import maintain
+from outbox_pipeline.maintenance.routine import maintain
 from outbox_pipeline.watch.actions import heartbeat_sender
 from outbox_pipeline.watch.assessment import Assessment, VerdictChange
 from outbox_pipeline.watch.output import document, view

@@ -12,7 +12,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.text.masking import Secret
 from outbox_connectors.shared.text.shell import outboxctl
-from outbox_pipeline.connect import identity, offsets, registration, restart_guard
+from outbox_pipeline.connect import offsets, registration, restart_guard, source_database
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import OffsetChange, Positions
 from outbox_pipeline.servers import OnProgress, postgres
@@ -79,13 +79,13 @@ class Target:
         try:
             conn = self.open_database(definition.postgres.database)
         except Unreachable as error:
-            unchecked = f"{identity.NOT_CHECKED}: {error}"
+            unchecked = f"{source_database.NOT_CHECKED}: {error}"
             if warn is None:
                 raise Refused(unchecked, where=f"connector {self.name}") from error
             warn(unchecked)
             return
         with conn:
-            identity.refuse_other_database(conn, definition, self.client, warn)
+            source_database.refuse_other_database(conn, definition, self.client, warn)
 
     def protect(self, action: str) -> None:
         """Raise Refused if stopping or starting the connector's task now could lose rows.

@@ -18,12 +18,12 @@ from outbox_connectors.connector.changes import server_of
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.shared.clients.local_host import is_local
-from outbox_connectors.shared.clients.postgres_connection import TlsCheckFailed
+from outbox_connectors.shared.local_host import is_local
+from outbox_connectors.shared.postgres.postgres_connection import TlsCheckFailed
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.connect import answers, identity, source_server
+from outbox_pipeline.connect import answers, source_database, source_server
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.connect.identity import LoginPlace
+from outbox_pipeline.connect.source_database import LoginPlace
 from outbox_pipeline.connect.source_server import UnknownServer
 from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.postgres import logins
@@ -176,7 +176,7 @@ def _is_server_of(conn: Connection, config: Mapping[str, str], client: ConnectCl
     if source_server.has_address(conn, View(config), client.url if client else "http://localhost"):
         return True
     # A name such as postgres:5432 may resolve only on the worker, so watch for the worker's login.
-    return client is not None and identity.probe_config(conn, client, config) is LoginPlace.HERE
+    return client is not None and source_database.probe_config(conn, client, config) is LoginPlace.HERE
 
 
 def open_session(login: Secret, config: Mapping[str, str]) -> Connection:

@@ -20,7 +20,7 @@ from requests.auth import AuthBase, HTTPBasicAuth
 from outbox_connectors.connector.harmless_values import shown_message
 from outbox_connectors.definition import Connect, ConnectAuth, ManagedBy
 from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Refused, Unreachable
-from outbox_connectors.shared.clients.local_host import is_local
+from outbox_connectors.shared.local_host import is_local
 from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.service.deadline_reader import DeadlineReader
 from outbox_connectors.shared.text.masking import without_passwords

@@ -19,11 +19,7 @@ from dataclasses import replace
 from typing import Final
 
 from outbox_connectors.connector.config_view import View, matches, passes_filters, unevaluated_filter
-from outbox_connectors.connector.versions import (
-    COMPARES_PUBLICATION,
-    OMITS_SKIPPED_OPERATIONS,
-    has_property,
-)
+from outbox_connectors.connector.versions import COMPARES_PUBLICATION, OMITS_SKIPPED_OPERATIONS, has_property
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.database_checks.replica_identities import with_identity
 from outbox_pipeline.servers.postgres.captured_tables import (

@@ -12,12 +12,7 @@ from typing import Final
 
 from psycopg import sql
 
-from outbox_connectors.connector.config_view import (
-    View,
-    is_plain_name,
-    passes_filters,
-    understands_filters,
-)
+from outbox_connectors.connector.config_view import View, is_plain_name, passes_filters, understands_filters
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of

@@ -14,9 +14,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError, Unreachable
 from outbox_connectors.findings import Finding, Problem
 from outbox_connectors.record import OutboxEvent, Row
-from outbox_connectors.shared.service.metrics import (
-    MetricReading,
-)
+from outbox_connectors.shared.service.metrics import MetricReading
 from outbox_connectors.shared.text.shell import Sentence, outboxctl, sentence
 
 if TYPE_CHECKING:

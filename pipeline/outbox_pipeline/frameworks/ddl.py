@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from psycopg import sql
 
 from outbox_connectors.definition import Definition, Outbox, RowPolicy
-from outbox_connectors.shared.clients.migration_script import (
+from outbox_connectors.shared.postgres.migration_script import (
     change_when,
     name_literal,
     script,

@@ -18,10 +18,10 @@ from typing import Final
 from psycopg import sql
 
 from outbox_connectors.definition import Definition, TableName
-from outbox_connectors.shared.clients.table_upgrades import AddedColumn
+from outbox_connectors.shared.postgres.table_upgrades import AddedColumn
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import monitoring, tables
 from outbox_pipeline.provision.tables import Change
 from outbox_pipeline.reconciliation.reconciler import count_stored_missing

@@ -20,7 +20,7 @@ from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.connect.transport import ReadOnlyConnect
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import debezium_connector, roles
 from outbox_pipeline.servers.plan import ObjectPlan, State
 

@@ -28,7 +28,7 @@ from outbox_connectors.connector.versions import PROVISIONING
 from outbox_connectors.definition import Definition, ManagedBy
 from outbox_connectors.errors import Failed, OutboxError, Unreachable
 from outbox_connectors.findings import Finding
-from outbox_connectors.shared.clients.kafka_refusals import missing_acl
+from outbox_connectors.shared.kafka.kafka_refusals import missing_acl
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.connect import offsets, restart_guard
 from outbox_pipeline.connect.client import (
@@ -46,7 +46,7 @@ from outbox_pipeline.connect.registration import (
     is_working,
     require_debezium,
 )
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import external_connector
 from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.kafka import open_administrator

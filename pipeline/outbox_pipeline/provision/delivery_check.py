@@ -21,7 +21,7 @@ from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.connect.transport import NoConnectApi, ReadOnlyConnect
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import debezium_connector, roles
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.plan import Plan, State

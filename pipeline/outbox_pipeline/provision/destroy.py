@@ -18,12 +18,12 @@ from outbox_connectors.connector.ownership import heartbeat_topics
 from outbox_connectors.connector.versions import CHANGES_OFFSETS
 from outbox_connectors.definition import DESTINATIONS, Definition, TableName
 from outbox_connectors.errors import OutboxError, Refused, Unreachable
-from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.postgres import table_locks
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.kafka import event_topics
-from outbox_pipeline.handle import Pipeline, silent
+from outbox_pipeline.live_pipeline import Pipeline, silent
 from outbox_pipeline.provision import (
     auxiliary,
     debezium_connector,

@@ -18,7 +18,7 @@ from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.database_checks import routed_table
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import ObjectPlan, Removal, State
 from outbox_pipeline.servers.postgres import catalog

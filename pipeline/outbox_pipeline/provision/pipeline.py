@@ -14,14 +14,14 @@ from psycopg.pq import TransactionStatus
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
-from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.postgres import table_locks
 from outbox_connectors.shared.service import background_thread, backoff
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import identity
+from outbox_pipeline.connect import source_database
 from outbox_pipeline.database_checks import server
 from outbox_pipeline.destinations.kafka import event_topics
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import (
     auxiliary,
     connector_password,
@@ -235,7 +235,7 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     Raises Unsupported if Debezium or Kafka Connect is too old.
     """
     if difference := origin.read(pipeline.conn, pipeline.definition).difference:
-        error = identity.refusal(pipeline.conn, pipeline.definition, difference)
+        error = source_database.refusal(pipeline.conn, pipeline.definition, difference)
         return Plan((blocked("database", pipeline.definition.postgres.database, difference, error.remedy),))
 
     objects = compare(pipeline, add_partitions=add_partitions).objects
@@ -682,3 +682,15 @@ def _plan_slot(shard: Pipeline) -> ObjectPlan:
     too_old = not shard.recovering and slots.is_undecodable(conn, live, publication, time_limits.PEEK_FIRST)
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     return second_reader.with_comment(conn, definition, slots.plan(live, definition, rights, too_old=too_old))
+
+
+def needs_configuration(definition: Definition, done: Plan) -> bool:
+    """Return whether the configuration of an external connector has to be deployed.
+
+    This is the case if the connector is not running or the heartbeat table is new. `done` holds the states
+    from before `apply`, so a table listed there as missing has just been created.
+    """
+    new_heartbeat_table = any(
+        planned.kind == auxiliary.HEARTBEAT and planned.state is State.MISSING for planned in done.objects
+    )
+    return new_heartbeat_table or awaits_operator(definition, done)

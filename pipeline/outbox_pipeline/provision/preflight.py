@@ -19,7 +19,7 @@ from outbox_connectors.definition import Definition, Kafka, TopicSpec
 from outbox_connectors.errors import AccessDenied, OutboxError, Refused
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.reconciliation import Reconciler
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint

@@ -20,7 +20,7 @@ from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.errors import AccessDenied
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.source_server import is_same_server
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan, State, blocked, text_of

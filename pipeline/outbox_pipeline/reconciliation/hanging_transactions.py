@@ -26,7 +26,7 @@ from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition, RowPolicy
 from outbox_connectors.errors import AccessDenied, OutboxError
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
-from outbox_connectors.shared.clients.record_headers import read_headers
+from outbox_connectors.shared.kafka.record_headers import read_headers
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_connectors.shared.text.shell import Command

@@ -26,9 +26,9 @@ from confluent_kafka import (
 from outbox_connectors import record
 from outbox_connectors.definition import Encoding, Kafka
 from outbox_connectors.errors import AccessDenied
-from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
-from outbox_connectors.shared.clients.kafka_refusals import missing_acl
-from outbox_connectors.shared.clients.record_headers import (
+from outbox_connectors.shared.kafka.connection_watch import ConnectionWatch
+from outbox_connectors.shared.kafka.kafka_refusals import missing_acl
+from outbox_connectors.shared.kafka.record_headers import (
     HEADER_ERRORS,
     ask_headers,
     give_up_headers,

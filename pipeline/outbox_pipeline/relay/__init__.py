@@ -12,7 +12,7 @@ to one aggregate, the order of their events is undefined, as it is with Debezium
 Delivery is at least once, and the ordering guarantee applies to the first delivery of each event.
 
 A broker's confirmation is not proof of delivery, so published rows are moved to a history table
-unless `outbox.rows` is `deleted`. `run` does not prune that table: see `operations.relay_maintenance`.
+unless `outbox.rows` is `deleted`. `run` does not prune that table: see `maintenance.relay_maintenance`.
 """
 
 from __future__ import annotations

@@ -14,9 +14,9 @@ from outbox_connectors.definition import DESTINATIONS, Definition
 from outbox_connectors.errors import Failed, Refused
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import identity
+from outbox_pipeline.connect import source_database
 from outbox_pipeline.destinations import destination_of
-from outbox_pipeline.handle import Pipeline, silent
+from outbox_pipeline.live_pipeline import Pipeline, silent
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import history_columns, other_databases, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
@@ -89,7 +89,7 @@ def check_start(conn: Connection, definition: Definition, on_progress: OnProgres
             raise Failed(problem, remedy=str(_SET_UP))
         on_progress(f"warning: {problem}; {_SET_UP}")
 
-    identity.refuse_other_database(conn, definition, None)
+    source_database.refuse_other_database(conn, definition, None)
     publisher.refuse_relay_while_connected(conn, definition)
 
     destination.admit()
@@ -122,7 +122,7 @@ def open_session(
 
         # The address may now point to a different database than at startup.
         if difference := origin.read(session.conn, definition).difference:
-            raise identity.refusal(session.conn, definition, difference)
+            raise source_database.refusal(session.conn, definition, difference)
         publisher.check_still_relay(session.conn, definition)
         tables.refuse_referenced(session.conn, definition.outbox.table)  # it may have been added since
         _refuse_other_destination(session.conn, definition, relay_names(definition))

@@ -21,7 +21,7 @@ from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.destinations import destination_of
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import indexes, tables
 from outbox_pipeline.provision.pipeline import (
     apply_steps,

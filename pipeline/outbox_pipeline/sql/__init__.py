@@ -7,7 +7,7 @@ from typing import LiteralString
 from psycopg import sql
 
 from outbox_connectors.definition import TableName
-from outbox_connectors.shared.clients import statements
+from outbox_connectors.shared.postgres import statements
 
 
 def get(name: str, server_major: int = 0) -> LiteralString:

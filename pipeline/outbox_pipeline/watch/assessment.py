@@ -13,7 +13,7 @@ from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.formatting import duration, size
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED
-from outbox_pipeline.connect.identity import NOT_CHECKED
+from outbox_pipeline.connect.source_database import NOT_CHECKED
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
 from outbox_pipeline.servers.postgres.positions import RECOVER
 from outbox_pipeline.servers.postgres.shell_commands import for_standby

@@ -6,7 +6,7 @@ import pytest
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
 from outbox_consumers import inbox_script
-from outbox_pipeline.operations.adopt import corrections
+from outbox_pipeline.adopt import corrections
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

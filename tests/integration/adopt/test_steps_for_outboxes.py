@@ -14,7 +14,7 @@ import yaml
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.operations.adopt.observation import Observer
+from outbox_pipeline.adopt.observation import Observer
 from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.watch.past.gap_files import GapFiles
 from support.waiting import until

@@ -19,7 +19,7 @@ from outbox_connectors.connector import strimzi
 from outbox_connectors.connector.record_format import JSON_CONVERTER
 from outbox_connectors.errors import ExitCode
 from outbox_consumers import RecordLayout
-from outbox_consumers.identity import USUAL
+from outbox_consumers.event_ids import USUAL
 from outbox_consumers.records.mapped_event import read_event
 from outbox_pipeline.connect import connector_files
 from outbox_pipeline.servers.kafka.topic_reader import Arrival

@@ -24,7 +24,7 @@ from outbox_connectors.findings import worst as worst_of
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.servers.kafka import topics
 from support.crash_pipelines import ProvisionedPipeline, definition_of
 from support.kafka_admin import administrator

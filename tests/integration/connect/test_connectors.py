@@ -12,7 +12,7 @@ from fixtures.connector import Pipeline
 from fixtures.provision import run_outboxctl
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import handle
+from outbox_pipeline import live_pipeline
 from outbox_pipeline.connect.registration import fingerprint
 from outbox_pipeline.provision.debezium_connector import fetch_wanted_config
 from support.waiting import PATIENCE_SECONDS, until
@@ -182,7 +182,7 @@ def test_connectors_commands_show_the_root_cause_of_a_failed_task_and_can_restar
 @pytest.mark.slow
 def test_register_does_not_report_the_old_failure_after_the_config_is_corrected(pipeline: Pipeline) -> None:
     wanted = fetch_wanted_config(
-        handle.Pipeline(pipeline.conn, pipeline.definition, print, lambda: pipeline.client)
+        live_pipeline.Pipeline(pipeline.conn, pipeline.definition, print, lambda: pipeline.client)
     )
     pipeline.client.put_config(pipeline.connector, {**wanted, "publication.name": "misspelt"})
     pipeline.wait_until_failed()

@@ -12,7 +12,7 @@ from psycopg.conninfo import make_conninfo
 from fixtures.provision import PASSWORD, Pipeline, Site
 from fixtures.stack import Database, Stack
 from outbox_connectors.findings import NextStep
-from outbox_pipeline import handle, outbox, provision
+from outbox_pipeline import live_pipeline, outbox, provision
 from outbox_pipeline.provision import message_rights
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from support.waiting import until
@@ -42,7 +42,9 @@ def outsider(site: Site, own_roles: Callable[[Stack, str], None]) -> Iterator[ps
 
 def planned(site: Site) -> ObjectPlan:
     with site.admin() as conn:
-        objects = [step.plan() for step in provision.postgres_steps(handle.Pipeline(conn, site.definition))]
+        objects = [
+            step.plan() for step in provision.postgres_steps(live_pipeline.Pipeline(conn, site.definition))
+        ]
     return next(found for found in objects if found.kind == message_rights.KIND)
 
 
@@ -58,7 +60,7 @@ def test_apply_leaves_logical_message_privileges_unchanged_by_default(
     site: Site, outsider: psycopg.Connection
 ) -> None:
     with site.admin() as conn:
-        provision.apply_postgres(handle.Pipeline(conn, site.definition))
+        provision.apply_postgres(live_pipeline.Pipeline(conn, site.definition))
         rights = conn.execute(
             "SELECT DISTINCT proacl FROM pg_proc WHERE proname = %s", (message_rights.NAME,)
         )
@@ -76,7 +78,7 @@ def test_apply_revokes_logical_message_privileges_from_public_when_configured(
     assert message_rights.REASON in before.statement
     assert message_rights.AFFECTED in before.statement
     with site.admin() as conn:
-        provision.apply_postgres(handle.Pipeline(conn, site.definition))
+        provision.apply_postgres(live_pipeline.Pipeline(conn, site.definition))
         assert list(message_rights.findings(message_rights.read(conn))) == []
     for statement in EMITS:
         with pytest.raises(psycopg.errors.InsufficientPrivilege):

@@ -8,7 +8,7 @@ import pytest
 from fixtures.provision import Site
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import offsets, restart_guard
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 
 pytestmark = pytest.mark.matrix
 

@@ -12,10 +12,11 @@ from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_connectors.connector.record_format import PLACEMENT
 from outbox_connectors.errors import ExitCode, Refused
-from outbox_pipeline import handle, outbox
-from outbox_pipeline.operations import audit, replay
-from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.operations.replay import Selection
+from outbox_pipeline import live_pipeline, outbox
+from outbox_pipeline.auditing import audit
+from outbox_pipeline.auditing.audit import AuditReport
+from outbox_pipeline.events import replay
+from outbox_pipeline.events.replay import Selection
 from outbox_pipeline.relay import relay_objects
 from support.waiting import PATIENCE_SECONDS
 
@@ -77,7 +78,9 @@ def write(pipeline: Pipeline, count: int = 5) -> list[str]:
 
 def books(pipeline: Pipeline) -> AuditReport:
     with pipeline.site.admin() as conn:
-        return audit.audit(handle.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS)
+        return audit.audit(
+            live_pipeline.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS
+        )
 
 
 def records(pipeline: Pipeline) -> list[Message]:
@@ -177,5 +180,5 @@ def test_replay_is_rejected_if_the_key_converter_is_a_config_provider_reference(
         changed = own_pipeline.changed(connect={"config": {"key.converter": "${file:/converters:key}"}})
         with pytest.raises(Refused, match=r"key.converter = .*only the worker can resolve its value"):
             replay.replay(
-                handle.Pipeline(conn, changed.site.definition), Selection(aggregate_type="order"), "x"
+                live_pipeline.Pipeline(conn, changed.site.definition), Selection(aggregate_type="order"), "x"
             )

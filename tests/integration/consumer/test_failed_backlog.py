@@ -16,11 +16,11 @@ from benchmarks.distance import DatabaseProxy
 from fixtures.consumer import Bench, running, write_effect
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers import DeadLetterLimit, Event, Policies, Reject, RetryStrategy
+from outbox_consumers.event_ids import USUAL
 from outbox_consumers.failures.parked import Parked
-from outbox_consumers.identity import USUAL
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_pipeline import cli
-from outbox_pipeline.cli import dead_letters
+from outbox_pipeline.cli.consumers import dead_letters
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 

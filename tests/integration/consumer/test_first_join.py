@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Consumer
 
 from fixtures.consumer import Bench
-from outbox_consumers.loop.kafka_settings import defaults
+from outbox_consumers.kafka.kafka_settings import defaults
 from support.waiting import until
 
 

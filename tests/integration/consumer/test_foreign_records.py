@@ -16,11 +16,11 @@ from opentelemetry.sdk.trace import TracerProvider
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import QUICK, Bench, create_topic, running, write_effect
-from outbox_connectors.shared.clients.record_headers import read_headers
+from outbox_connectors.shared.kafka.record_headers import read_headers
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
 from outbox_consumers.durable import steps
+from outbox_consumers.event_ids import position_id
 from outbox_consumers.failures import dead_letter
-from outbox_consumers.identity import position_id
 from outbox_consumers.inbox.key_order import queue_of
 from outbox_consumers.inbox.schema import apply
 from outbox_pipeline.cli.json_log import JsonLines

@@ -14,8 +14,8 @@ from fixtures.consumer import Bench, RecordHeaders, create_topic, running, write
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, claim
 from outbox_consumers.durable import steps
 from outbox_consumers.errors import UsageError
+from outbox_consumers.event_ids import scoped_id
 from outbox_consumers.failures import dead_letter
-from outbox_consumers.identity import scoped_id
 from outbox_consumers.inbox.schema import apply
 from support.waiting import until
 

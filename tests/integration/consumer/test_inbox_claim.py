@@ -19,7 +19,7 @@ from psycopg.rows import dict_row
 from uuid_utils.compat import uuid7
 
 from fixtures.stack import Database, Stack
-from outbox_connectors.shared.clients.statements import variants
+from outbox_connectors.shared.postgres.statements import variants
 from outbox_consumers import DurableInbox, Job, claim, claim_async, durable, sql
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.inbox import schema

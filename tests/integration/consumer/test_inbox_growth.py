@@ -17,13 +17,12 @@ from uuid_utils.compat import uuid7
 from fixtures.consumer import Bench, running
 from fixtures.provision import MAJORS, Site
 from fixtures.stack import Database
-from outbox_consumers import Event, inbox_script
+from outbox_consumers import Event, inbox_script, maintenance
 from outbox_consumers.inbox import discard_index, retention, schema
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
 from outbox_consumers.inbox.sampling import WHOLE_TABLE, BlockSample
-from outbox_consumers.loop import maintenance
-from outbox_pipeline.cli import inbox as inbox_commands
 from outbox_pipeline.cli import main
+from outbox_pipeline.cli.consumers import inbox as inbox_commands
 from support.run_length import LONG
 from support.secret_files import from_file
 from support.waiting import until

@@ -16,10 +16,9 @@ from psycopg.conninfo import make_conninfo
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, partition_inbox, running
-from outbox_consumers import DurableInbox, Timeouts, claim
+from outbox_consumers import DurableInbox, Timeouts, claim, maintenance
 from outbox_consumers.errors import UsageError
 from outbox_consumers.inbox import job_tables, retention, row_security, schema
-from outbox_consumers.loop import maintenance
 from outbox_consumers.webhooks import Webhooks, webhook_tables
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until

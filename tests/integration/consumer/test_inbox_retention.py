@@ -16,7 +16,7 @@ from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, partition_inbox, running
 from fixtures.stack import Database
-from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.postgres import table_locks
 from outbox_consumers import Consumer, Policies, claim, inbox_script
 from outbox_consumers.errors import InboxUnusable, Stopped
 from outbox_consumers.failures import dead_letter

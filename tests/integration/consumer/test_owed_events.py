@@ -12,7 +12,7 @@ from fixtures.consumer import Bench, make_bench, new_program, running, write_eff
 from fixtures.stack import Database, Stack
 from outbox_consumers import Consumer, DurableInbox, Event, Policies
 from outbox_consumers.inbox import job_tables, schema
-from outbox_consumers.loop.position import MAX_DEBTS
+from outbox_consumers.positions.position import MAX_DEBTS
 from outbox_consumers.processes.skipped_types import OTHER_TYPES
 from support import served_metrics
 from support.backups import Backups

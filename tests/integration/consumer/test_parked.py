@@ -14,16 +14,16 @@ from psycopg.errors import QueryCanceled
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database, Stack
-from outbox_connectors.shared.clients.drivers import run
+from outbox_connectors.shared.postgres.drivers import run
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy, Timeouts
+from outbox_consumers.event_ids import USUAL
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.dead_letter import DeadLetterFilter
 from outbox_consumers.failures.parked import Parked, ParkedEvent
 from outbox_consumers.failures.process_crashes import ProcessCrashes
 from outbox_consumers.handlers.routes import OnFailure, Route, Routes
 from outbox_consumers.handlers.silent_connections import shut_down
-from outbox_consumers.identity import USUAL
 from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import OwnStatements
 from outbox_pipeline import cli

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from fixtures.consumer import Bench, running
-from outbox_connectors.shared.clients.connection_watch import CHECK_SECONDS, STUCK_SECONDS
+from outbox_connectors.shared.kafka.connection_watch import CHECK_SECONDS, STUCK_SECONDS
 from outbox_consumers import Event
 from outbox_consumers.errors import NotDelivered
 from outbox_consumers.failures.dead_letter import NO_FAILURES
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 def test_consumer_recreates_kafka_clients_that_have_lost_the_broker_list(
     bench: Bench, protocol: str, instance_id: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox_consumers.loop.topic_listing.CONNECTION_TIME_LIMIT", FORGETFUL_CLIENT)
+    monkeypatch.setattr("outbox_consumers.kafka.topic_listing.CONNECTION_TIME_LIMIT", FORGETFUL_CLIENT)
     bench.send_many(5)
     bench.flush()
     with kafka_proxy(bench.server.kafka) as proxy:

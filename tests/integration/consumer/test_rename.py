@@ -22,7 +22,7 @@ from fixtures.stack import Stack
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, application, claim, durable
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import retention, row_security, schema
-from outbox_consumers.loop.handler_history import HistoryRecorder
+from outbox_consumers.names.handler_history import HistoryRecorder
 from outbox_consumers.webhooks import Webhooks, webhook_tables
 from support.named_application import ApplicationCommands
 from support.secret_files import from_file

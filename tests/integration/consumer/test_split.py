@@ -18,7 +18,7 @@ from fixtures.consumer import QUICK, Bench, create_topic, new_program, running, 
 from outbox_consumers import Consumer, DurableInbox, Event, RecordLayout, Reject, durable
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import schema
-from outbox_consumers.loop.stored_groups import history_of, read_groups, write_history
+from outbox_consumers.names.stored_groups import history_of, read_groups, write_history
 from support.named_application import ApplicationCommands
 from support.secret_files import from_file
 from support.waiting import until

@@ -25,7 +25,7 @@ STATIC: Final[dict[str, object]] = {"group.instance.id": "one"}
 DESCRIBE_DURING_AN_OUTAGE: Final = """
 import sys, time
 from confluent_kafka import KafkaException
-from outbox_consumers.loop.topic_listing import TopicListing
+from outbox_consumers.kafka.topic_listing import TopicListing
 from support.network_proxy import network_proxy
 
 with network_proxy(int(sys.argv[1])) as proxy:

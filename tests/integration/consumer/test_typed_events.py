@@ -13,7 +13,7 @@ from confluent_kafka import Message
 from outbox_connectors.event import record_of
 from outbox_consumers import Consumer, Event, Job, RetryStrategy
 from outbox_consumers.errors import UsageError
-from outbox_consumers.identity import USUAL
+from outbox_consumers.event_ids import USUAL
 from outbox_consumers.records.mapped_event import read_event
 from outbox_consumers.records.record_layout import foreign_layout
 from outbox_pipeline import outbox

@@ -21,11 +21,7 @@ from uuid_utils.compat import uuid7
 from fixtures.consumer import Bench
 from outbox_consumers import DeadLetterLimit, DurableInbox, Event, Job, Reject
 from outbox_consumers.durable import steps
-from outbox_consumers.failures.dead_letter import (
-    DeadLetterLimiter,
-    DeadLetters,
-    FailureHistory,
-)
+from outbox_consumers.failures.dead_letter import DeadLetterLimiter, DeadLetters, FailureHistory
 from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters

@@ -15,7 +15,7 @@ from psycopg.pq import ExecStatus
 
 from fixtures.provision import PROGRAM, Site
 from fixtures.stack import Database
-from outbox_connectors.shared.clients.statements import variants
+from outbox_connectors.shared.postgres.statements import variants
 from outbox_consumers import inbox_script, sql
 from outbox_consumers.errors import InboxDenied, InboxUnusable
 from outbox_consumers.inbox import job_tables, schema

@@ -28,7 +28,7 @@ from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline import provision
 from outbox_pipeline.frameworks import alembic, ddl
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision.pipeline import upgrade_steps
 from outbox_pipeline.servers.plan import State
 from support.table_structure import create_gap_table, structure

@@ -11,7 +11,7 @@ from fixtures.provision import NewSite, Site
 from fixtures.stack import Stack
 from outbox_connectors.errors import AccessDenied
 from outbox_pipeline import provision
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.watch.sources import disk
 from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource
 from outbox_pipeline.watch.sources.sample import WatchedNames

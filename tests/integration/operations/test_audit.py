@@ -14,9 +14,9 @@ from confluent_kafka import Producer
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_consumers.inbox import schema
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import audit
-from outbox_pipeline.operations.audit import AuditReport
+from outbox_pipeline.auditing import audit
+from outbox_pipeline.auditing.audit import AuditReport
+from outbox_pipeline.live_pipeline import Pipeline
 from support.erasing import on_purpose
 from support.past_retention import KEPT
 from support.secret_files import from_file

@@ -18,9 +18,9 @@ from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
-from outbox_pipeline.operations import cutover
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from outbox_pipeline.servers.postgres import open_writers
+from outbox_pipeline.switching import cutover
 from programs.switch_killed_at import after_call
 from support.waiting import until
 

@@ -17,9 +17,9 @@ from psycopg import sql
 from fixtures.provision import Pipeline, run_outboxctl
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
-from outbox_pipeline import handle, outbox
-from outbox_pipeline.operations import audit
-from outbox_pipeline.operations.audit import AuditReport
+from outbox_pipeline import live_pipeline, outbox
+from outbox_pipeline.auditing import audit
+from outbox_pipeline.auditing.audit import AuditReport
 from outbox_pipeline.servers.state import gap_table
 from outbox_pipeline.servers.state.gap_table import Gap
 from support.erasing import DISABLE_TRIGGER
@@ -75,7 +75,7 @@ def gaps(pipeline: Pipeline) -> tuple[Gap, ...]:
 
 def books(pipeline: Pipeline, seconds: float = PATIENCE_SECONDS) -> AuditReport:
     with pipeline.site.admin() as conn:
-        return audit.audit(handle.Pipeline(conn, pipeline.site.definition), settle_seconds=seconds)
+        return audit.audit(live_pipeline.Pipeline(conn, pipeline.site.definition), settle_seconds=seconds)
 
 
 def status(pipeline: Pipeline) -> dict[str, Any]:
@@ -191,7 +191,7 @@ def test_only_a_complete_audit_clears_a_recorded_period_of_possible_event_loss(p
             assert late.code == ExitCode.REFUSED
             assert len(books(pipeline, 0).gaps) == 1
             other.rollback()
-        assert len(audit.audit(handle.Pipeline(conn, definition), since=datetime.now(UTC)).gaps) == 1
+        assert len(audit.audit(live_pipeline.Pipeline(conn, definition), since=datetime.now(UTC)).gaps) == 1
         gap_table.record(conn, definition, Gap("history_diverged", "restored", position=7))
     assert [gap.position for gap in books(pipeline).gaps] == [7]
     assert pipeline.run("--json", "write-off", "--reason", "x").document()["gaps"] == []

@@ -11,8 +11,8 @@ import pytest
 from fixtures.provision import PASSWORD, NewSite
 from fixtures.stack import Stack
 from outbox_connectors.findings import Severity
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import recover_external
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.recovery import recover_external
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.postgres import catalog, connect_as_admin, slots
 from support.waiting import until

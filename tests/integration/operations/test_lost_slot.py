@@ -6,8 +6,8 @@ import psycopg
 import pytest
 
 from fixtures.provision import Pipeline
-from outbox_pipeline import handle, outbox
-from outbox_pipeline.operations import audit
+from outbox_pipeline import live_pipeline, outbox
+from outbox_pipeline.auditing import audit
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.core
@@ -32,7 +32,7 @@ def test_events_missed_after_a_lost_slot_are_found_by_audit_and_restored_by_repl
     with pipeline.site.admin() as conn:
         assert (
             audit.audit(
-                handle.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS
+                live_pipeline.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS
             ).missing
             == 0
         )

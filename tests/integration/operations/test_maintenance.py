@@ -14,7 +14,7 @@ from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import outbox as events
-from outbox_pipeline.operations import maintenance
+from outbox_pipeline.maintenance import routine
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers.postgres import live_table
 from support.waiting import until
@@ -31,14 +31,14 @@ def test_outbox_maintenance_creates_daily_table_partitions_as_time_advances(
     with site.admin() as conn:
         for statement in tables.ddl(outbox, NOW.date()):
             conn.execute(statement)
-        assert maintenance.create_partitions(conn, site.definition, NOW) == ()
+        assert routine.create_partitions(conn, site.definition, NOW) == ()
         later = NOW + timedelta(days=2)
-        made = maintenance.create_partitions(conn, site.definition, later)
+        made = routine.create_partitions(conn, site.definition, later)
         assert made == tables.expected_partitions(outbox, later.date())[-2:]
-        assert maintenance.create_partitions(conn, site.definition, later) == ()
+        assert routine.create_partitions(conn, site.definition, later) == ()
         conn.execute("ALTER TABLE outbox DROP COLUMN payload")
         with pytest.raises(Refused):
-            maintenance.create_partitions(conn, site.definition, later + timedelta(days=1))
+            routine.create_partitions(conn, site.definition, later + timedelta(days=1))
 
 
 def test_creating_partitions_does_not_reenable_a_disabled_trigger(postgres: Stack, new_site: NewSite) -> None:
@@ -49,7 +49,7 @@ def test_creating_partitions_does_not_reenable_a_disabled_trigger(postgres: Stac
             conn.execute(statement)
         trigger = sql.Identifier(tables.TRIGGER)
         conn.execute(sql.SQL("ALTER TABLE outbox DISABLE TRIGGER {}").format(trigger))
-        maintenance.create_partitions(conn, site.definition, NOW + timedelta(days=1))
+        routine.create_partitions(conn, site.definition, NOW + timedelta(days=1))
         live = live_table.read(conn, site.definition.outbox.table)
         assert live is not None
         assert live.row_triggers[tables.TRIGGER] is False
@@ -64,7 +64,7 @@ def test_daily_outbox_partitions_are_created_even_if_a_configured_column_is_not_
     with site.admin() as conn:
         for statement in tables.ddl(site.definition.outbox, NOW.date()):
             conn.execute(statement)
-        (made,) = maintenance.create_partitions(conn, edited.definition, tomorrow)
+        (made,) = routine.create_partitions(conn, edited.definition, tomorrow)
         live = live_table.read(conn, site.definition.outbox.table)
 
     assert live is not None
@@ -83,10 +83,10 @@ def test_outbox_maintenance_reports_the_table_partitions_that_it_created(
         on_another_day = "Etc/GMT-14" if datetime.now(UTC).hour >= 11 else "Etc/GMT+12"
         set_zone = sql.SQL("ALTER DATABASE {} SET TimeZone = {}")
         conn.execute(set_zone.format(sql.Identifier(conn.info.dbname), on_another_day))
-    done = maintenance.maintain(site.definition, lambda line: None)
+    done = routine.maintain(site.definition, lambda line: None)
     assert len(done.created) == 1
     assert str(done) == f"partition {done.created[0]} created"
-    assert str(maintenance.maintain(site.definition, lambda line: None)) == ""
+    assert str(routine.maintain(site.definition, lambda line: None)) == ""
 
 
 def test_maintenance_run_as_a_writer_role_reports_the_missing_privileges(
@@ -100,7 +100,7 @@ def test_maintenance_run_as_a_writer_role_reports_the_missing_privileges(
     as_writer = Secret(make_conninfo(site.database.conninfo, user=writer, password=PASSWORD))
     definition = replace(site.definition, postgres=replace(site.definition.postgres, admin=as_writer))
     with pytest.raises(Refused, match=f"role {writer} cannot run the maintenance: {writer} lacks ") as raised:
-        maintenance.maintain(definition, lambda line: None)
+        routine.maintain(definition, lambda line: None)
     assert "--no-maintenance" in raised.value.remedy
 
 
@@ -147,5 +147,5 @@ def test_maintenance_still_prunes_when_partition_creation_fails(postgres: Stack,
         conn.execute("ALTER TABLE outbox DROP CONSTRAINT payload_fits_a_record")
     said: list[str] = []
     with pytest.raises(Refused, match="different structure"):
-        maintenance.maintain(site.definition, said.append)
+        routine.maintain(site.definition, said.append)
     assert said[-1] == "0 old rows removed"

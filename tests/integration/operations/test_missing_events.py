@@ -16,9 +16,11 @@ from psycopg import sql
 from fixtures.provision import Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import handle, outbox
-from outbox_pipeline.operations import audit, missing_rows, prune
+from outbox_pipeline import live_pipeline, outbox
+from outbox_pipeline.auditing import audit
+from outbox_pipeline.maintenance import prune
 from outbox_pipeline.reconciliation.checkpoint import OutcomeGroup
+from outbox_pipeline.recovery import missing_rows
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support import past_retention
@@ -251,7 +253,7 @@ def test_audit_finds_events_in_a_topic_created_while_it_is_waiting(new_relayed: 
     with relayed.site.admin() as conn, ThreadPoolExecutor(1) as pool:
         audited = pool.submit(
             audit.audit,
-            handle.Pipeline(conn, relayed.definition, lambda _: waits.set()),
+            live_pipeline.Pipeline(conn, relayed.definition, lambda _: waits.set()),
             settle_seconds=PATIENCE_SECONDS,
         )
         assert waits.wait(PATIENCE_SECONDS)

@@ -13,10 +13,10 @@ import pytest
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode, Refused
-from outbox_connectors.shared.clients import table_locks
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import prune
-from outbox_pipeline.operations.prune import PruneResult
+from outbox_connectors.shared.postgres import table_locks
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.maintenance import prune
+from outbox_pipeline.maintenance.prune import PruneResult
 from support.past_retention import PAST_EVENTS
 
 pytestmark = pytest.mark.past_retention

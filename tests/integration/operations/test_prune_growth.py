@@ -13,8 +13,8 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
 from fixtures.relay import NewRelayed
 from outbox_connectors.errors import Refused
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import prune
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.maintenance import prune
 from outbox_pipeline.provision import pipeline
 from outbox_pipeline.reconciliation import records
 from support.hand_published import HandPublished

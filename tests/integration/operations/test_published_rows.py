@@ -14,8 +14,8 @@ from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline import provision, relay
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.destinations import destination_of
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import recover
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.recovery import recover
 from outbox_pipeline.relay import admission
 from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.publisher import Publisher

@@ -13,14 +13,16 @@ from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.record import EventFields
-from outbox_pipeline import handle, outbox
+from outbox_pipeline import live_pipeline, outbox
+from outbox_pipeline.auditing import audit
+from outbox_pipeline.auditing.audit import AuditReport
 from outbox_pipeline.connect.registration import is_working
-from outbox_pipeline.operations import audit, cutover, missing_rows, recover
-from outbox_pipeline.operations.audit import AuditReport
+from outbox_pipeline.recovery import missing_rows, recover
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from outbox_pipeline.servers.postgres import slot_events
 from outbox_pipeline.servers.postgres.positions import UNFINISHED_OFFSET
+from outbox_pipeline.switching import cutover
 from support import past_retention
 from support.erasing import DISABLE_TRIGGER, on_purpose
 from support.lost_slot import lose_slot
@@ -63,7 +65,9 @@ class Aggregates:
 
 def books(pipeline: Pipeline) -> AuditReport:
     with pipeline.site.admin() as conn:
-        return audit.audit(handle.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS)
+        return audit.audit(
+            live_pipeline.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS
+        )
 
 
 def stop(pipeline: Pipeline) -> None:
@@ -227,10 +231,10 @@ def test_recover_restores_all_events_after_slot_invalidation_even_if_interrupted
     with pipeline.site.admin() as conn, pipeline.client() as client, pytest.MonkeyPatch.context() as patch:
         patch.setattr(missing_rows, "find", _interrupted)
         with pytest.raises(KeyboardInterrupt):
-            recover.recover(handle.Pipeline(conn, pipeline.site.definition, print, lambda: client))
+            recover.recover(live_pipeline.Pipeline(conn, pipeline.site.definition, print, lambda: client))
     written.write(10)
     with pipeline.site.admin() as conn, pipeline.client() as client:
-        done = recover.recover(handle.Pipeline(conn, pipeline.site.definition, print, lambda: client))
+        done = recover.recover(live_pipeline.Pipeline(conn, pipeline.site.definition, print, lambda: client))
     assert done.report is not None
     assert done.report.missing == 0
     assert done.report.written == 40

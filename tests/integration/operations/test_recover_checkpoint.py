@@ -17,11 +17,18 @@ import pytest
 from fixtures.provision import Answer, Pipeline
 from fixtures.relay import Ledger, Relayed
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.operations import cutover, delivery
-from outbox_pipeline.reconciliation import Outcome, ReasonCode, Reconciler, resume_point, stored_form
+from outbox_pipeline.reconciliation import (
+    Outcome,
+    ReasonCode,
+    Reconciler,
+    delivery,
+    resume_point,
+    stored_form,
+)
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.servers.kafka.topic_reader import arrival
+from outbox_pipeline.switching import cutover
 from programs.recover_killed_at import POINTS
 from programs.switch_killed_at import after_call
 from support import past_retention

@@ -11,7 +11,7 @@ import pytest
 from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline import outbox
-from outbox_pipeline.operations import missing_rows, recover_external
+from outbox_pipeline.recovery import missing_rows, recover_external
 from outbox_pipeline.servers.postgres import catalog, slots
 from support.connector_service import ConnectorService, connector_service
 from support.erasing import DISABLE_TRIGGER

@@ -12,9 +12,9 @@ import pytest
 from conformance.publishers import _arrived
 from fixtures.relay import Relayed
 from outbox_connectors.errors import UsageError
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import replay
-from outbox_pipeline.operations.replay import Selection
+from outbox_pipeline.events import replay
+from outbox_pipeline.events.replay import Selection
+from outbox_pipeline.live_pipeline import Pipeline
 
 
 def again(relayed: Relayed, selection: Selection, reason: str) -> int:

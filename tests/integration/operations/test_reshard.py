@@ -22,11 +22,12 @@ import pytest
 from fixtures.provision import Answer, Pipeline
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed
-from outbox_pipeline.handle import open_pipeline
-from outbox_pipeline.operations import cutover, reshard
+from outbox_pipeline import reshard
+from outbox_pipeline.live_pipeline import open_pipeline
 from outbox_pipeline.servers.postgres import slots
 from outbox_pipeline.servers.state import gap_table
 from outbox_pipeline.servers.state.gap_table import EVENTS_MISSING, Gap
+from outbox_pipeline.switching import cutover
 from programs.reshard_killed_at import POINTS
 from programs.switch_killed_at import after_call
 from support.free_port import free_port

@@ -21,10 +21,11 @@ import pytest
 
 from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode, OutboxError, Refused
-from outbox_pipeline import handle, relay
-from outbox_pipeline.operations import audit, switch
+from outbox_pipeline import live_pipeline, relay
+from outbox_pipeline.auditing import audit
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
+from outbox_pipeline.switching import switch
 from programs.switch_killed_at import POINTS, interrupt
 from support.loaded_pipeline import LoadedPipeline, check
 from support.run_length import LONG, sized, soak_timeout
@@ -45,7 +46,7 @@ class Site(LoadedPipeline):
         """Switch in this process."""
         move = switch.move_to_relay if to == "relay" else switch.move_to_cdc
         with self.pipeline.site.admin() as conn, self.pipeline.client() as client:
-            move(handle.Pipeline(conn, self.definition, print, lambda: client))
+            move(live_pipeline.Pipeline(conn, self.definition, print, lambda: client))
 
     def interrupted(self, to: str, point: str) -> None:
         """Switch as far as a point that may not be reached, and leave everything there."""
@@ -179,7 +180,7 @@ def test_switch_to_relay_after_a_manually_dropped_slot_creates_no_duplicates(own
     with pipeline.site.admin() as conn:
         assert (
             audit.audit(
-                handle.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS
+                live_pipeline.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS
             ).missing
             == 0
         )

@@ -9,8 +9,9 @@ from typing import Final
 import pytest
 
 from fixtures.provision import Pipeline
-from outbox_pipeline import handle
-from outbox_pipeline.operations import audit, switch
+from outbox_pipeline import live_pipeline
+from outbox_pipeline.auditing import audit
+from outbox_pipeline.switching import switch
 from programs.switch_killed_at import after_call
 from support.read_counts import ReadCounts, count_reads
 from support.waiting import PATIENCE_SECONDS
@@ -42,13 +43,15 @@ def run(pipeline: Pipeline, *arguments: str) -> None:
 
 def assert_delivered_once(pipeline: Pipeline) -> None:
     with pipeline.site.admin() as conn:
-        report = audit.audit(handle.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS)
+        report = audit.audit(
+            live_pipeline.Pipeline(conn, pipeline.site.definition), settle_seconds=PATIENCE_SECONDS
+        )
     assert (report.missing, report.duplicated, report.delivered) == (0, 0, report.written)
 
 
 def count_pause(
     pipeline: Pipeline,
-    command: Callable[[handle.Pipeline], object],
+    command: Callable[[live_pipeline.Pipeline], object],
     begins_after: tuple[object, str],
     in_flight: int = 0,
 ) -> ReadCounts:
@@ -61,7 +64,7 @@ def count_pause(
             counted.append(pause.enter_context(count_reads(site.database.conninfo, conn, tables="outbox%")))
 
         with after_call(*begins_after, 1, begin):
-            command(handle.Pipeline(conn, site.definition, print, lambda: client))
+            command(live_pipeline.Pipeline(conn, site.definition, print, lambda: client))
     print(begins_after[1], counted[0])
     return counted[0]
 

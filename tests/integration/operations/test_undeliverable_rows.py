@@ -12,9 +12,9 @@ from fixtures.provision import Site, overlaid
 from fixtures.relay import Relayed
 from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_pipeline import outbox, provision
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import missing_rows
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision.dotted_types import CHECK
+from outbox_pipeline.recovery import missing_rows
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 from fixtures.relay import Relayed
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import audit
+from outbox_pipeline.auditing import audit
+from outbox_pipeline.live_pipeline import Pipeline
 from support.raw_records import NOT_UTF8, RawRecord, write_raw
 
 

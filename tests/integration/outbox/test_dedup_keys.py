@@ -11,8 +11,8 @@ import pytest
 from fixtures.provision import NewSite, Site
 from fixtures.stack import Stack
 from outbox_pipeline import outbox, provision
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import prune
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.maintenance import prune
 from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.servers.plan import State
 from support import pages

@@ -16,7 +16,7 @@ from fixtures.provision import PASSWORD, Site
 from fixtures.stack import Stack
 from outbox_connectors.definition import Definition, OutboxColumns, RowPolicy, TableName
 from outbox_connectors.errors import Refused
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import tables
 from outbox_pipeline.provision.pipeline import execute_sql, table_steps
 from outbox_pipeline.reconciliation import Reconciler

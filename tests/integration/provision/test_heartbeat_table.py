@@ -11,7 +11,7 @@ from fixtures.provision import NewSite, Pipeline, Site
 from fixtures.stack import Stack
 from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.errors import Refused
-from outbox_pipeline import handle, outbox, provision
+from outbox_pipeline import live_pipeline, outbox, provision
 from outbox_pipeline.connect import canary, heartbeats, offsets
 from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.provision import auxiliary
@@ -40,7 +40,7 @@ def changes(conn: psycopg.Connection, shard: Definition) -> list[tuple[str, byte
 
 
 def planned(conn: psycopg.Connection, definition: Definition) -> ObjectPlan:
-    steps = provision.postgres_steps(handle.Pipeline(conn, definition))
+    steps = provision.postgres_steps(live_pipeline.Pipeline(conn, definition))
     return next(step.plan() for step in steps if step.kind == auxiliary.HEARTBEAT)
 
 
@@ -55,7 +55,7 @@ def write_events(conn: psycopg.Connection, count: int, payload: bytes | None = b
 def test_a_writer_role_can_send_heartbeats_without_growing_the_heartbeat_table(site: Site) -> None:
     definition = site.definition
     with site.admin() as conn, site.connect(site.writer) as writer:
-        provision.apply_postgres(handle.Pipeline(conn, definition))
+        provision.apply_postgres(live_pipeline.Pipeline(conn, definition))
         written = [heartbeats.write(writer, definition) for _ in range(3)]
         assert conn.execute("SELECT id FROM outbox_heartbeat").fetchall() == [(written[-1].id,)]
         found = changes(conn, definition)
@@ -71,7 +71,7 @@ def test_a_writer_role_can_send_heartbeats_without_growing_the_heartbeat_table(s
 def test_the_slot_of_each_outbox_shard_receives_only_its_own_heartbeats(place: Site) -> None:
     definition = place.definition.with_shards(2)
     with place.admin() as conn:
-        provision.apply_postgres(handle.Pipeline(conn, definition))
+        provision.apply_postgres(live_pipeline.Pipeline(conn, definition))
         written = [heartbeats.write(conn, shard) for shard in definition.shards]
         for shard, heartbeat in zip(definition.shards, written, strict=True):
             assert [heartbeat.is_in(data) for _, data in changes(conn, shard)] == [False, True]
@@ -88,9 +88,9 @@ def test_the_slot_of_each_outbox_shard_receives_only_its_own_heartbeats(place: S
 def test_apply_repairs_the_heartbeat_table_its_publication_and_its_grants(place: Site, damage: str) -> None:
     definition = place.definition
     with place.admin() as conn, place.connect(place.writer) as writer:
-        provision.apply_postgres(handle.Pipeline(conn, definition))
+        provision.apply_postgres(live_pipeline.Pipeline(conn, definition))
         conn.execute(damage.format(publication=definition.postgres.publication, writer=place.writer).encode())
-        done = provision.apply_postgres(handle.Pipeline(conn, definition))
+        done = provision.apply_postgres(live_pipeline.Pipeline(conn, definition))
         assert [one.kind for one in done.objects if one.state is not State.PRESENT] == [auxiliary.HEARTBEAT]
         assert heartbeats.write(writer, definition).is_in(changes(conn, definition)[-1][1])
 

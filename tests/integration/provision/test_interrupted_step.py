@@ -9,7 +9,7 @@ import pytest
 from fixtures.provision import Site
 from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_pipeline import provision
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from support.waiting import until
 
 WAITS = "SELECT FROM pg_stat_activity WHERE pid = %s AND wait_event = 'transactionid'"

@@ -18,16 +18,17 @@ from fixtures.relay import NewRelayed, Relayed
 from fixtures.stack import Stack
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode, Failed, OutboxError
-from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.postgres import table_locks
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox, provision
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import cutover, maintenance
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.maintenance import routine
 from outbox_pipeline.provision import indexes, pipeline
 from outbox_pipeline.reconciliation import Reconciler
 from outbox_pipeline.relay import admission, relay_objects
 from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.postgres import open_writers
+from outbox_pipeline.switching import cutover
 from support.fewer_majors import by_default_on
 from support.waiting import until
 
@@ -112,7 +113,7 @@ def test_creating_partitions_does_not_block_outbox_writers(new_relayed: NewRelay
     made: list[str] = []
     beside_an_open_transaction(
         relayed.site,
-        lambda conn: made.extend(maintenance.create_partitions(conn, relayed.definition, later)),
+        lambda conn: made.extend(routine.create_partitions(conn, relayed.definition, later)),
         WATCHES_LOCKS,
     )
     assert len(made) == 3

@@ -11,8 +11,8 @@ from psycopg import sql
 from fixtures.provision import PASSWORD, NewSite, Site
 from fixtures.stack import Stack
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import doctor
+from outbox_pipeline.diagnostics import doctor
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import destroy, monitoring, roles
 from outbox_pipeline.provision.pipeline import apply_postgres, postgres_steps
 from outbox_pipeline.servers.plan import ObjectPlan, State

@@ -15,9 +15,9 @@ from psycopg.conninfo import make_conninfo
 
 from fixtures.provision import PASSWORD, Pipeline
 from fixtures.stack import Stack
-from outbox_pipeline import handle
+from outbox_pipeline import live_pipeline
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations import doctor
+from outbox_pipeline.diagnostics import doctor
 from outbox_pipeline.servers.kafka import topics
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -329,7 +329,7 @@ def test_doctor_contacts_an_unresponsive_connect_worker_only_once(untouched: Pip
             connect={"url": f"http://127.0.0.1:{silent.getsockname()[1]}"}
         ).site.definition
         with ConnectClient(definition.connect, timeout=0.2) as client:
-            report = doctor.examine(handle.Pipeline(conn, definition, print, lambda: client))
+            report = doctor.examine(live_pipeline.Pipeline(conn, definition, print, lambda: client))
         silent.accept()[0].close()
         silent.settimeout(0)
         with pytest.raises(BlockingIOError):

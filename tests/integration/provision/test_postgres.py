@@ -15,8 +15,8 @@ from fixtures.provision import PASSWORD, NewSite, Site
 from fixtures.stack import Stack
 from outbox_connectors import record
 from outbox_pipeline import provision
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations.maintenance import create_partitions
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.maintenance.routine import create_partitions
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers.plan import State, text_of
 from outbox_pipeline.servers.postgres import catalog, live_table

@@ -19,7 +19,7 @@ from fixtures.stack import Stack
 from fixtures.tiers import on_each
 from outbox_connectors.errors import Failed
 from outbox_pipeline import provision
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.postgres import slots

@@ -6,7 +6,7 @@ import pytest
 
 from fixtures.provision import Pipeline, Site
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import handle, provision
+from outbox_pipeline import live_pipeline, provision
 
 pytestmark = pytest.mark.slow
 SLOTS = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database()"
@@ -44,7 +44,7 @@ def test_apply_rejects_a_renamed_pipeline_that_would_publish_events_twice(own_pi
 def test_apply_detects_another_pipeline_with_a_custom_publication_name(own_pipeline: Pipeline) -> None:
     first = own_pipeline.changed(postgres={"publication": "events"}, connect={"managed_by": "external"})
     with first.site.admin() as conn:
-        provision.apply_postgres(handle.Pipeline(conn, first.site.definition))
+        provision.apply_postgres(live_pipeline.Pipeline(conn, first.site.definition))
 
     name = f"{first.site.definition.pipeline}_v2"
     renamed = Site(first.site.database, {**own_pipeline.site.document, "pipeline": name})

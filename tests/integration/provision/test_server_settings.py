@@ -20,7 +20,7 @@ from local_stack.layout import Layout
 from outbox_connectors.errors import Failed
 from outbox_pipeline import provision
 from outbox_pipeline.database_checks import server
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.postgres import open_writers
 

@@ -16,10 +16,9 @@ from fixtures.stack import Stack
 from fixtures.tiers import on_each
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused
-from outbox_pipeline import outbox, provision
+from outbox_pipeline import outbox, provision, reshard
 from outbox_pipeline.connect import offsets
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import reshard
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.relay import admission
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.watch.sources.sampling import Sampler

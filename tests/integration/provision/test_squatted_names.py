@@ -10,7 +10,7 @@ from psycopg import sql
 
 from fixtures.provision import PASSWORD, Pipeline
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import handle
+from outbox_pipeline import live_pipeline
 from outbox_pipeline.provision import pipeline as provisioning
 from outbox_pipeline.servers.postgres import trust
 from support.run_length import LONG
@@ -110,7 +110,7 @@ def squat(pipeline: Pipeline, statements: LiteralString) -> None:
 def provisioned(pipeline: Pipeline) -> None:
     """Create the outbox as the administrator, without the slot: nothing of it outlives the database."""
     with pipeline.site.admin() as conn:
-        for step in provisioning.postgres_steps(handle.Pipeline(conn, pipeline.site.definition)):
+        for step in provisioning.postgres_steps(live_pipeline.Pipeline(conn, pipeline.site.definition)):
             if step.kind == "table":
                 step.apply(step.plan())
 

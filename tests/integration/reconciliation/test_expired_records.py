@@ -17,13 +17,15 @@ from outbox_connectors.errors import Refused
 from outbox_connectors.record import partition_of
 from outbox_consumers import claim
 from outbox_consumers.inbox import schema
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import audit, delivery, missing_rows, prune
-from outbox_pipeline.reconciliation import Outcome, Reconciler, stored_form
+from outbox_pipeline.auditing import audit
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.maintenance import prune
+from outbox_pipeline.reconciliation import Outcome, Reconciler, delivery, stored_form
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import count_stored_missing
 from outbox_pipeline.reconciliation.rows import open_session, read_state
+from outbox_pipeline.recovery import missing_rows
 from outbox_pipeline.servers.state import scope
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from support.erasing import on_purpose

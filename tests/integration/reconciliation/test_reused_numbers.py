@@ -15,9 +15,10 @@ from confluent_kafka import OFFSET_END
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Refused
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import missing_rows, prune
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.maintenance import prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compaction, compare
+from outbox_pipeline.recovery import missing_rows
 from outbox_pipeline.relay import dead_letters
 from support.erasing import on_purpose
 from support.hand_published import HandPublished, adopted, missing, write

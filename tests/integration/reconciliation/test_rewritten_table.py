@@ -15,9 +15,11 @@ from psycopg import sql
 from fixtures.relay import Relayed
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import missing_rows, prune, spool
+from outbox_pipeline.auditing import spool
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.maintenance import prune
 from outbox_pipeline.reconciliation import Outcome, compare
+from outbox_pipeline.recovery import missing_rows
 from outbox_pipeline.servers.postgres import catalog, connect_as_admin, outbox_shape
 from outbox_pipeline.servers.postgres.snapshots import TableRewritten
 from support.hand_published import HandPublished, adopted, write

@@ -13,11 +13,11 @@ from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import outbox
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import missing_rows
-from outbox_pipeline.operations.delivery import DELETABLE
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare, rounds
+from outbox_pipeline.reconciliation.delivery import DELETABLE
 from outbox_pipeline.reconciliation.status import Awaited
+from outbox_pipeline.recovery import missing_rows
 from support.erasing import DISABLE_TRIGGER
 from support.hand_published import HandPublished
 from support.kafka_admin import administrator

@@ -10,8 +10,8 @@ from confluent_kafka import OFFSET_END
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import Refused
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import prune
+from outbox_pipeline.live_pipeline import Pipeline
+from outbox_pipeline.maintenance import prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler
 from support.erasing import on_purpose
 from support.hand_published import HandPublished, adopted, missing, write

@@ -9,7 +9,7 @@ import pytest
 
 from fixtures.relay import Relayed
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
-from outbox_pipeline.operations.relay_maintenance import settle_seconds
+from outbox_pipeline.maintenance.relay_maintenance import settle_seconds
 from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus, rounds
 from outbox_pipeline.relay import relay_objects
 from support.erasing import on_purpose

@@ -18,10 +18,10 @@ from fixtures.provision import PASSWORD, Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition import TopicSpec
 from outbox_connectors.errors import Refused
-from outbox_connectors.shared.clients import table_locks
-from outbox_pipeline import handle
+from outbox_connectors.shared.postgres import table_locks
+from outbox_pipeline import live_pipeline
 from outbox_pipeline.destinations.kafka import event_topics
-from outbox_pipeline.operations import maintenance, prune
+from outbox_pipeline.maintenance import prune, routine
 from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers.kafka import topics
@@ -58,7 +58,9 @@ def compare(relayed: Relayed) -> ReconciliationStatus:
 
 def pruned(relayed: Relayed, *, dry_run: bool = False) -> prune.PruneResult:
     with relayed.site.admin() as conn:
-        return prune.prune(handle.Pipeline(conn, relayed.definition), prune.read_clock(conn), dry_run=dry_run)
+        return prune.prune(
+            live_pipeline.Pipeline(conn, relayed.definition), prune.read_clock(conn), dry_run=dry_run
+        )
 
 
 def retry(relayed: Relayed, ids: list[str]) -> None:
@@ -194,7 +196,7 @@ def test_prune_keeps_a_partition_with_an_uncommitted_row_and_does_not_block_writ
     with daily.site.admin() as conn, ThreadPoolExecutor() as pool, daily.connect() as writer:
         with writer.transaction():
             writer.execute(insert, [LONG_AGO])
-            pipeline = handle.Pipeline(conn, daily.definition, lines.append)
+            pipeline = live_pipeline.Pipeline(conn, daily.definition, lines.append)
             pruning = pool.submit(prune.prune, pipeline, prune.read_clock(conn))
             until(lambda: lines, "the first attempt")
             daily.write(5)
@@ -234,9 +236,7 @@ def test_partition_maintenance_does_not_block_writers_during_a_dump(
 
     def create() -> tuple[str, ...]:
         with daily.site.admin() as conn:
-            return maintenance.create_partitions(
-                conn, daily.definition, datetime.now(UTC) + timedelta(days=2)
-            )
+            return routine.create_partitions(conn, daily.definition, datetime.now(UTC) + timedelta(days=2))
 
     with writing(daily, "400ms"), daily.connect() as dump, dump.transaction():
         dump.execute("LOCK TABLE outbox IN ACCESS SHARE MODE")

@@ -7,10 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from confluent_kafka.admin import (
-    AclOperation,
-    ResourceType,
-)
+from confluent_kafka.admin import AclOperation, ResourceType
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode

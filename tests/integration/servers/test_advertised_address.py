@@ -10,7 +10,7 @@ import pytest
 from fixtures.stack import Stack
 from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_connectors.errors import Unreachable
-from outbox_consumers.loop.topic_listing import TopicListing
+from outbox_consumers.kafka.topic_listing import TopicListing
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import open_administrator
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader

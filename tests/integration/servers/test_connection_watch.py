@@ -24,7 +24,7 @@ from fixtures.consumer import Bench, running
 from fixtures.relay import Relayed
 from outbox_connectors.definition import Encoding
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.shared.clients.connection_watch import CHECK_SECONDS, STUCK_SECONDS
+from outbox_connectors.shared.kafka.connection_watch import CHECK_SECONDS, STUCK_SECONDS
 from outbox_pipeline.destinations.kafka.progress import ProgressWriter
 from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader

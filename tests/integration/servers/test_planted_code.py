@@ -25,7 +25,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import provision
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import row_format

@@ -23,10 +23,10 @@ from outbox_consumers.durable.lease import _connect as lease_session
 from outbox_consumers.durable.registered_worker import WorkerConnection
 from outbox_consumers.handlers.database import BookkeepingConnection, Database
 from outbox_pipeline import outbox
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.operations import cutover
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import catalog
+from outbox_pipeline.switching import cutover
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from support.durable_workers import JobDatabase, finish, new_inbox, write_effect

@@ -17,12 +17,12 @@ from psycopg.pq import ExecStatus
 from fixtures.provision import Site
 from outbox_connectors.definition import OutboxColumns, Payload, RowPolicy, TableName
 from outbox_connectors.record import WRITTEN
-from outbox_connectors.shared.clients.statements import variants
+from outbox_connectors.shared.postgres.statements import variants
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
-from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.outbox_table import OutboxTable, insertion
 from outbox_pipeline.provision import tables
 from outbox_pipeline.reconciliation import OutboxRow, Reconciler, ResumePoint

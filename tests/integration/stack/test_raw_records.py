@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Consumer, Message, TopicPartition
 
 from fixtures.consumer import Bench, create_topic
-from outbox_connectors.shared.clients.record_headers import read_headers
+from outbox_connectors.shared.kafka.record_headers import read_headers
 from support.raw_records import NOT_UTF8, RawRecord, write_raw
 from support.waiting import PATIENCE_SECONDS
 

@@ -19,9 +19,7 @@ from fixtures.webhooks import POLICY, REFERENCE, SECRET
 from local_stack import certificates
 from outbox_consumers.webhooks import DeliveryPolicy
 from outbox_consumers.webhooks.addresses import Resolve
-from outbox_consumers.webhooks.delivery_policy import (
-    AttemptResult,
-)
+from outbox_consumers.webhooks.delivery_policy import AttemptResult
 from outbox_consumers.webhooks.endpoints import Endpoint
 from outbox_consumers.webhooks.http_client import WebhookClient
 from support.webhook_receivers import Receiver, receiving, response

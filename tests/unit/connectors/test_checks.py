@@ -8,14 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors.checks import (
-    CapturedTable,
-    Severity,
-    TableColumn,
-    check,
-    retention,
-    value_rules,
-)
+from outbox_connectors.checks import CapturedTable, Severity, TableColumn, check, retention, value_rules
 from outbox_connectors.connector.profile import render
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import TopicSpec

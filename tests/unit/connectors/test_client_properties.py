@@ -6,7 +6,7 @@ import pytest
 
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError
-from outbox_connectors.shared.clients.kafka_refusals import find_problem
+from outbox_connectors.shared.kafka.kafka_refusals import find_problem
 from unit.connectors.definitions import MINIMAL
 
 LOGIN = {"sasl.username": "u", "sasl.password": "S3CRET-9"}

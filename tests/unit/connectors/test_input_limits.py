@@ -11,7 +11,7 @@ from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError, UsageError
 from outbox_connectors.event import TooLarge, json_text
 from outbox_connectors.record import MAX_PAYLOAD_BYTES, JsonText
-from outbox_connectors.shared.clients.secret_reference import resolve
+from outbox_connectors.shared.secret_reference import resolve
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.cli.options import moment
 from outbox_pipeline.cli.secret_options import connection_string

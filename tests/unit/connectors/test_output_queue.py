@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from outbox_connectors.shared.service.output_queue import MAX_BYTES, OutputQueue
+from outbox_connectors.shared.service.standard_output import MAX_BYTES, OutputQueue
 from support.waiting import PATIENCE_SECONDS, until
 
 

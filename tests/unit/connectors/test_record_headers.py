@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from confluent_kafka import Message
 
-from outbox_connectors.shared.clients.record_headers import Headers, header_value, read_headers
+from outbox_connectors.shared.kafka.record_headers import Headers, header_value, read_headers
 
 
 class Unreadable:

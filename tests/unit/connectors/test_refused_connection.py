@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_connectors.errors import AccessDenied, ExitCode, LoginFailed, Unreachable
-from outbox_connectors.shared.clients.postgres_connection import unreachable
+from outbox_connectors.shared.postgres.postgres_connection import unreachable
 
 
 @pytest.mark.parametrize(

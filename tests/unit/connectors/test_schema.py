@@ -13,8 +13,9 @@ import jsonschema
 import pytest
 import yaml
 
+from docs_site.key_table import markdown_table
 from outbox_connectors.definition import Outbox, RecordFormat, WatchSection
-from outbox_connectors.definition_file.key_reference import all_keys, json_schema, markdown_table, write
+from outbox_connectors.definition_file.key_reference import all_keys, json_schema, write
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError
 from unit.connectors.definitions import FULL, MINIMAL

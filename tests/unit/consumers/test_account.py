@@ -16,7 +16,7 @@ from outbox_consumers.application.account import (
     StateReason,
     decide,
 )
-from outbox_consumers.loop.stored_groups import HandlerHistory, StoredGroup
+from outbox_consumers.names.stored_groups import HandlerHistory, StoredGroup
 from outbox_consumers.records.subscription import Interest
 
 READ = Delivery((uuid7().bytes,), Interest.HANDLED, b"Placed", "orders", 0, 9, 0)

@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_connectors.shared.clients.drivers import PackedIds
+from outbox_connectors.shared.postgres.drivers import PackedIds
 from outbox_consumers import Consumer, Event
 from outbox_consumers.application import load
 from outbox_consumers.errors import UsageError

@@ -11,7 +11,7 @@ from confluent_kafka import Message
 from outbox_connectors.record import HEADERS
 from outbox_consumers import Event
 from outbox_consumers.errors import Reject, UnreadablePayload
-from outbox_consumers.identity import position_id
+from outbox_consumers.event_ids import position_id
 
 ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")
 

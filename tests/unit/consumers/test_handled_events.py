@@ -10,7 +10,7 @@ import pytest
 
 from outbox_consumers import Consumer, DurableInbox
 from outbox_consumers.errors import UsageError
-from outbox_consumers.loop.handled_events import describe_events, find_defined, is_same_function
+from outbox_consumers.names.handled_events import describe_events, find_defined, is_same_function
 
 KAFKA = {"bootstrap.servers": "unused"}
 

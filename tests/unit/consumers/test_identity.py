@@ -9,7 +9,7 @@ from confluent_kafka import Message
 
 from outbox_consumers import Event
 from outbox_consumers.errors import UsageError
-from outbox_consumers.identity import (
+from outbox_consumers.event_ids import (
     DEAD_LETTER_ID_HEADER,
     IdentityRules,
     is_placeholder,

@@ -6,8 +6,8 @@ import logging
 
 import pytest
 
-from outbox_connectors.shared.clients.kafka_refusals import Bootstrap
-from outbox_consumers.loop.kafka_log import KafkaLog
+from outbox_connectors.shared.kafka.kafka_refusals import Bootstrap
+from outbox_consumers.kafka.kafka_log import KafkaLog
 
 TEMPLATE = "%s [%s] %s"
 

@@ -9,9 +9,9 @@ from itertools import product
 import pytest
 from confluent_kafka import OFFSET_INVALID, TopicPartition
 
-from outbox_connectors.shared.clients.committed_offsets import CommittedOffset, copy_of_position
-from outbox_consumers.loop.position import Debt, Position, back_to_starts, choose_position
-from outbox_consumers.loop.stored_groups import HandlerHistory, pack_history, unpack_history
+from outbox_connectors.shared.kafka.committed_offsets import CommittedOffset, copy_of_position
+from outbox_consumers.names.stored_groups import HandlerHistory, pack_history, unpack_history
+from outbox_consumers.positions.position import Debt, Position, back_to_starts, choose_position
 
 TOPIC_ID = "the id"
 SAVED = Position(TOPIC_ID, 10)

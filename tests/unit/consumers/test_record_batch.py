@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from confluent_kafka import Message
 
-from outbox_connectors.shared.clients.record_headers import Headers
+from outbox_connectors.shared.kafka.record_headers import Headers
 from outbox_consumers.event import Event
+from outbox_consumers.event_ids import USUAL
 from outbox_consumers.handlers.routes import Route, Routes
-from outbox_consumers.identity import USUAL
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.processes.counters import ConsumerCounters
 

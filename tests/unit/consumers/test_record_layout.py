@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from outbox_consumers import Consumer, Event, RecordLayout, Reject
 from outbox_consumers.errors import UntypedRecords, UsageError
+from outbox_consumers.event_ids import USUAL, scoped_id
 from outbox_consumers.failures.dead_letter import NO_FAILURES, event_of, row
 from outbox_consumers.handlers.routes import Route, Routes
-from outbox_consumers.identity import USUAL, scoped_id
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records.mapped_event import read_event

@@ -12,8 +12,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from outbox_consumers import Event
 from outbox_consumers.loop.group_member import partition_of
-from outbox_consumers.loop.position import Partition
 from outbox_consumers.loop.schedule import EventQueue, Schedule
+from outbox_consumers.positions.position import Partition
 
 PARTITIONS = st.sampled_from([("orders", 0), ("orders", 1)])
 

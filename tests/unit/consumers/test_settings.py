@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from outbox_consumers.errors import RefusedSetting, UsageError
-from outbox_consumers.loop.kafka_settings import checked, logging_errors, poll_budget
+from outbox_consumers.kafka.kafka_settings import checked, logging_errors, poll_budget
 
 BROKER = {"bootstrap.servers": "h:1"}
 

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from outbox_consumers.loop.stored_groups import PatternMatcher, StoredGroup
+from outbox_consumers.names.stored_groups import PatternMatcher, StoredGroup
 from outbox_consumers.records.subscription import includes_topic
 
 TOPIC = "shop.event." + "a" * 40

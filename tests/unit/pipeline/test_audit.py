@@ -7,10 +7,10 @@ import random
 import pytest
 
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline.auditing.audit import AuditReport
+from outbox_pipeline.auditing.spool import open_spool
 from outbox_pipeline.cli import output
 from outbox_pipeline.cli.audit import audit_lines
-from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.operations.spool import open_spool
 from outbox_pipeline.servers.state.gap_table import Gap, described
 
 

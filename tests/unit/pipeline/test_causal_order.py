@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from outbox_pipeline.operations.causal_order import in_causal_order
+from outbox_pipeline.events.causal_order import in_causal_order
 
 
 def test_a_step_follows_its_cause_even_if_a_clock_says_otherwise() -> None:

@@ -17,11 +17,7 @@ from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.database_checks import captured_table, connector_checks, database_checks
 from outbox_pipeline.database_checks.database_checks import ConnectorState, SourceDatabase
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres.captured_tables import (
-    HEARTBEAT_QUERY,
-    FeatureWrite,
-    SourceTable,
-)
+from outbox_pipeline.servers.postgres.captured_tables import HEARTBEAT_QUERY, FeatureWrite, SourceTable
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.watch.output import overview
 from outbox_pipeline.watch.sources.periodic_checks import INTERVAL_SECONDS, PeriodicChecks

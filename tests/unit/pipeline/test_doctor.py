@@ -9,8 +9,8 @@ from outbox_connectors import checks
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import database_checks, provision
-from outbox_pipeline.operations import doctor
-from outbox_pipeline.operations.doctor import Report, with_status
+from outbox_pipeline.diagnostics import doctor
+from outbox_pipeline.diagnostics.doctor import Report, with_status
 from outbox_pipeline.watch.rules import declared
 
 NO_TLS = Finding("the server is not verified", code="no_tls", severity=Severity.WARNING)

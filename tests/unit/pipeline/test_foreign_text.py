@@ -23,11 +23,11 @@ from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.escaping import json_text
 from outbox_consumers import Event
 from outbox_consumers.event import log_fields
+from outbox_pipeline.adopt import description
 from outbox_pipeline.cli import output, status
 from outbox_pipeline.cli.json_log import JsonLines
 from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
-from outbox_pipeline.operations.adopt import description
 from outbox_pipeline.servers.kafka import topic_reader
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, psql
 from outbox_pipeline.watch.assessment import Assessment, verdict_of

@@ -11,7 +11,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_connectors.errors import AccessDenied, DefinitionError, ExitCode, LoginFailed, Unreachable
-from outbox_connectors.shared.clients.kafka_refusals import Bootstrap
+from outbox_connectors.shared.kafka.kafka_refusals import Bootstrap
 from outbox_pipeline.servers import kafka
 
 

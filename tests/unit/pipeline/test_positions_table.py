@@ -14,7 +14,7 @@ from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.connect import canary, offsets
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset, TaskStatus
 from outbox_pipeline.connect.offsets import Positions, plan_reset, refuse_unsafe_start
-from outbox_pipeline.operations import doctor
+from outbox_pipeline.diagnostics import doctor
 from outbox_pipeline.servers.plan import APPLY, ObjectPlan, State
 from outbox_pipeline.servers.postgres import slots
 from outbox_pipeline.servers.postgres.catalog import Rights, Slot

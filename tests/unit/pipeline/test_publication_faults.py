@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from outbox_connectors.definition_file.loading import loads
-from outbox_pipeline.operations import doctor
+from outbox_pipeline.diagnostics import doctor
 from outbox_pipeline.provision import publications
 from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.postgres.catalog import Rights

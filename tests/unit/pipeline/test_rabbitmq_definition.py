@@ -13,7 +13,7 @@ from outbox_connectors.definition import Definition, RabbitMQ
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError, UsageError
 from outbox_connectors.record import Row
-from outbox_connectors.shared.clients.secret_reference import resolve
+from outbox_connectors.shared.secret_reference import resolve
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import cli

@@ -14,7 +14,6 @@ from unittest import mock
 import pytest
 
 from outbox_connectors.definition import Encoding
-from outbox_pipeline.operations.delivery import DELETABLE
 from outbox_pipeline.reconciliation import (
     Comparison,
     OldRows,
@@ -26,6 +25,7 @@ from outbox_pipeline.reconciliation import (
 )
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, TopicProgress
 from outbox_pipeline.reconciliation.comparison import ComparisonRun
+from outbox_pipeline.reconciliation.delivery import DELETABLE
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm
 from outbox_pipeline.reconciliation.resume_point import not_found_by

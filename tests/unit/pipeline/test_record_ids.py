@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 
-from outbox_connectors.shared.clients.record_headers import Headers
+from outbox_connectors.shared.kafka.record_headers import Headers
 from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames, occurred_before, packed_id
 
 ONE = UUID("0197a0aa-0000-7000-8000-00000000000f")

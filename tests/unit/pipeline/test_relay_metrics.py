@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_pipeline.operations.relay_backlog import BacklogReading, WaitTimer
-from outbox_pipeline.operations.relay_metrics import MaintenanceReport, is_comparison_current, readings
+from outbox_pipeline.maintenance.relay_backlog import BacklogReading, WaitTimer
+from outbox_pipeline.maintenance.relay_metrics import MaintenanceReport, is_comparison_current, readings
 from outbox_pipeline.reconciliation.status import Awaited, ReconciliationStatus
 
 EMPTY, STALLED, BLOCKED = BacklogReading(0, 0), BacklogReading(90, 0), BacklogReading(0, 1)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.errors import Failed
-from outbox_pipeline.operations.spool import Spool, open_spool
+from outbox_pipeline.auditing.spool import Spool, open_spool
 
 
 def test_error_for_a_missing_temporary_directory_suggests_setting_tmpdir(

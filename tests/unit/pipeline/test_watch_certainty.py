@@ -12,7 +12,7 @@ import pytest
 from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect.transport import NotKafkaConnect
-from outbox_pipeline.handle import LockHolder
+from outbox_pipeline.live_pipeline import LockHolder
 from outbox_pipeline.servers.postgres.positions import UNFINISHED_OFFSET
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past import history

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from outbox_connectors.definition_file import loading
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.connect.identity import NOT_CHECKED
-from outbox_pipeline.watch.sources.identity import IdentitySource
+from outbox_pipeline.connect.source_database import NOT_CHECKED
+from outbox_pipeline.watch.sources.connector_database import IdentitySource
 from support.waiting import PATIENCE_SECONDS
 from support.watch_samples import HEALTHY, postgres_of, verdict, with_postgres
 

@@ -14,9 +14,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from outbox_connectors.errors import Unreachable
 from outbox_connectors.shared.service.exposition import exposition
 from outbox_connectors.shared.service.http_port import JSON, PLAIN, HttpPort, Reply
-from outbox_connectors.shared.service.metrics import (
-    MetricReading,
-)
+from outbox_connectors.shared.service.metrics import MetricReading
 
 
 class Monitored(Protocol):

@@ -17,7 +17,7 @@ from typing import Final
 
 import psycopg
 
-from outbox_connectors.shared.clients.drivers import Rows, sqlstate_of
+from outbox_connectors.shared.postgres.drivers import Rows, sqlstate_of
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.errors import NoConnection, Unreachable, UsageError

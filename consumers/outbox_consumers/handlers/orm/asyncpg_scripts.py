@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from sqlalchemy import Engine, event
 
-from outbox_connectors.shared.clients.drivers import sqlstate_of
+from outbox_connectors.shared.postgres.drivers import sqlstate_of
 
 log = logging.getLogger("outbox_consumers")
 

@@ -12,8 +12,8 @@ import psycopg
 from psycopg import conninfo, pq
 from psycopg.pq import TransactionStatus as Status
 
-from outbox_connectors.shared.clients.drivers import Rows, UserTransaction
-from outbox_connectors.shared.clients.drivers.protocol import Values
+from outbox_connectors.shared.postgres.drivers import Rows, UserTransaction
+from outbox_connectors.shared.postgres.drivers.protocol import Values
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.connection import send
 from outbox_consumers.handlers.executor import Executor, run_blocking

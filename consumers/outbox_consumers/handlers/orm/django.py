@@ -19,8 +19,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionDoesNotExist
 from psycopg.pq import TransactionStatus as Status
 
-from outbox_connectors.shared.clients.drivers import UserTransaction, join_transaction
-from outbox_connectors.shared.clients.drivers.protocol import not_postgresql
+from outbox_connectors.shared.postgres.drivers import UserTransaction, join_transaction
+from outbox_connectors.shared.postgres.drivers.protocol import not_postgresql
 from outbox_consumers.errors import TransactionEndedByHandler, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.executor import Executor, ThreadHasNoConnection

@@ -25,7 +25,7 @@ from sqlalchemy import Connection, Engine, event, inspect
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
 
-from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
+from outbox_connectors.shared.postgres.drivers.sqlalchemy import refuse_commit_without_await
 from outbox_consumers.errors import TransactionEndedByHandler, UsageError, warn_once
 from outbox_consumers.handlers.orm.schema_maps import SchemaMaps
 

@@ -16,8 +16,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
-from outbox_connectors.shared.clients.drivers import join_transaction
-from outbox_connectors.shared.clients.drivers.protocol import not_postgresql
+from outbox_connectors.shared.postgres.drivers import join_transaction
+from outbox_connectors.shared.postgres.drivers.protocol import not_postgresql
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.executor import Call, Executor
 from outbox_consumers.handlers.orm import asyncpg_scripts

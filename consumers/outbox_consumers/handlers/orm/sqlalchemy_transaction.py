@@ -20,8 +20,8 @@ from sqlalchemy import Connection, Engine, event, util
 from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.exc import SQLAlchemyError
 
-from outbox_connectors.shared.clients.drivers import UserTransaction, join_transaction, sqlstate_of
-from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
+from outbox_connectors.shared.postgres.drivers import UserTransaction, join_transaction, sqlstate_of
+from outbox_connectors.shared.postgres.drivers.sqlalchemy import refuse_commit_without_await
 from outbox_consumers.errors import (
     CommitNotConfirmed,
     HandlerInterrupted,

@@ -15,7 +15,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, Topi
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed
-from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
+from outbox_connectors.shared.kafka.connection_watch import ConnectionWatch
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.destinations.kafka.producers import CLIENT_DEFAULTS

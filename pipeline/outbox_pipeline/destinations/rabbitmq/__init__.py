@@ -16,7 +16,7 @@ from outbox_connectors.definition import Definition, RabbitMQ
 from outbox_connectors.errors import UsageError
 from outbox_connectors.findings import Finding, NextStep, Problem, Severity
 from outbox_connectors.record import OutboxEvent
-from outbox_connectors.shared.clients.local_host import is_local
+from outbox_connectors.shared.local_host import is_local
 from outbox_connectors.shared.text.shell import Sentence, outboxctl, sentence
 from outbox_pipeline.destinations.protocol import (
     NEED_KAFKA,

@@ -20,10 +20,8 @@ from pika.credentials import ExternalCredentials
 from outbox_connectors.definition import RabbitMQ
 from outbox_connectors.errors import AccessDenied, DefinitionError, LoginFailed, Unreachable
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_connectors.shared.clients import secret_reference
-from outbox_connectors.shared.service.metrics import (
-    readings_by,
-)
+from outbox_connectors.shared import secret_reference
+from outbox_connectors.shared.service.metrics import readings_by
 from outbox_connectors.shared.text.formatting import count
 from outbox_connectors.shared.text.shell import command, outboxctl
 from outbox_pipeline.connect.transport import TimedSession, read_limited_content

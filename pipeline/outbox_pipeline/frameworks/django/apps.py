@@ -12,7 +12,7 @@ from django.db.models.signals import post_migrate
 
 from outbox_connectors.errors import OutboxError
 from outbox_consumers import application
-from outbox_consumers.loop.handled_events import CONSUMER_IMPORTS
+from outbox_consumers.names.handled_events import CONSUMER_IMPORTS
 from outbox_pipeline.frameworks.django import settings, tables
 
 

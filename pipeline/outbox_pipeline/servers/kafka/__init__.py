@@ -26,7 +26,7 @@ from confluent_kafka.admin import AdminClient, ClusterMetadata
 
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import DefinitionError, Unreachable
-from outbox_connectors.shared.clients.kafka_refusals import (
+from outbox_connectors.shared.kafka.kafka_refusals import (
     CONNECTION_TIME_LIMIT,
     Bootstrap,
     check_advertised_addresses,

@@ -23,9 +23,9 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import AccessDenied
-from outbox_connectors.shared.clients.committed_offsets import CommittedOffset
-from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
-from outbox_connectors.shared.clients.watermarks import ask_leader
+from outbox_connectors.shared.kafka.committed_offsets import CommittedOffset
+from outbox_connectors.shared.kafka.connection_watch import ConnectionWatch
+from outbox_connectors.shared.kafka.watermarks import ask_leader
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.kafka import (

@@ -33,10 +33,10 @@ from confluent_kafka import (
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import Unreachable
 from outbox_connectors.record import HEADERS, header_column_texts
-from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
-from outbox_connectors.shared.clients.kafka_refusals import missing_acl
-from outbox_connectors.shared.clients.record_headers import read_headers
-from outbox_connectors.shared.clients.watermarks import fetch_watermarks
+from outbox_connectors.shared.kafka.connection_watch import ConnectionWatch
+from outbox_connectors.shared.kafka.kafka_refusals import missing_acl
+from outbox_connectors.shared.kafka.record_headers import read_headers
+from outbox_connectors.shared.kafka.watermarks import fetch_watermarks
 from outbox_connectors.shared.text.escaping import escaped
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (

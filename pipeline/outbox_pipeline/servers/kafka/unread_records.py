@@ -15,8 +15,8 @@ from typing import Final
 from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 
 from outbox_connectors.definition import Kafka
-from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
-from outbox_connectors.shared.clients.record_headers import header_value, read_headers
+from outbox_connectors.shared.kafka.connection_watch import ConnectionWatch
+from outbox_connectors.shared.kafka.record_headers import header_value, read_headers
 from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.kafka import TO_THE_END, open_groupless_consumer
 from outbox_pipeline.servers.kafka.offset_reader import Partition

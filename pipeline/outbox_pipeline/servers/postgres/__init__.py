@@ -16,13 +16,13 @@ from psycopg.rows import class_row
 from outbox_connectors.connector.versions import refuse_old_postgres
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, OutboxError, Refused, Unreachable
-from outbox_connectors.shared.clients import secret_reference
-from outbox_connectors.shared.clients.postgres_connection import (
+from outbox_connectors.shared import secret_reference
+from outbox_connectors.shared.postgres.postgres_connection import (
     kept_alive,
     probe_for_shared_sessions,
     unreachable,
 )
-from outbox_connectors.shared.clients.table_locks import TableBusy
+from outbox_connectors.shared.postgres.table_locks import TableBusy
 from outbox_connectors.shared.text.masking import Secret
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements

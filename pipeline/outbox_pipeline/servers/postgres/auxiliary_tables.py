@@ -11,8 +11,8 @@ from typing import Final
 from psycopg import sql
 
 from outbox_connectors.definition import TableName
-from outbox_connectors.shared.clients import table_upgrades
-from outbox_connectors.shared.clients.table_upgrades import AddedColumn
+from outbox_connectors.shared.postgres import table_upgrades
+from outbox_connectors.shared.postgres.table_upgrades import AddedColumn
 from outbox_pipeline import sql as statements
 
 # The tables that exist from the start: suffix -> the statements that create the table and its indexes.

@@ -19,7 +19,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import UsageError
-from outbox_connectors.shared.clients.local_host import is_local
+from outbox_connectors.shared.local_host import is_local
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.servers.postgres import tls_settings
 from outbox_pipeline.servers.postgres.tls_settings import NO_FILE

@@ -32,7 +32,7 @@ from outbox_connectors.connector.wire_form import header_names
 from outbox_connectors.definition import Outbox, OutboxColumns, TableName
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.record import COLUMNS
-from outbox_connectors.shared.clients.record_headers import Headers
+from outbox_connectors.shared.kafka.record_headers import Headers
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 

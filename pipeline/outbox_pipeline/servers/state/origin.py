@@ -20,7 +20,7 @@ import psycopg
 from psycopg import sql
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.postgres import table_locks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import dollar_quote

@@ -12,12 +12,7 @@ import math
 from collections.abc import Iterable, Iterator
 
 from outbox_connectors.shared.service import exposition as text_format
-from outbox_connectors.shared.service.metrics import (
-    MetricReading,
-    catalogue,
-    labelled,
-    readings_by,
-)
+from outbox_connectors.shared.service.metrics import MetricReading, catalogue, labelled, readings_by
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.estimates.pins import nearest

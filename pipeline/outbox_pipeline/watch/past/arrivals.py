@@ -6,8 +6,10 @@ table's topics have not grown. This module collects the evidence from each sampl
 for ordinary tables, and for outboxes whose rows are not kept or not ordered.
 
 There are two checks. The first check marks committed rows as *awaited* until any new record appears in the
-table's topics. The second check keeps running totals of rows and records, called the *tally* (see
-`past.tally`). It detects a partial loss while the topic keeps growing.
+table's topics. The second check keeps running totals of rows and records, called the *tally*. It
+detects a partial loss while the topic keeps growing. Its row count is a lower bound, and its record count an
+upper bound. So a shortfall has three possible causes: records are still in flight, records arrived before the
+statistics counted their rows, or records were lost.
 
 PostgreSQL's statistics are inexact in two ways (pgstat_relation.c, pgstat.c). First, most counters include
 rows that were rolled back; see `committed_rows`. Second, a session updates the counters late: up to ten
@@ -21,12 +23,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from outbox_connectors.connector.table_topics import INSERT
 from outbox_pipeline.servers.state.scope import LossKind, ScopePart
 from outbox_pipeline.watch.past.expected_changes import committed_rows
-from outbox_pipeline.watch.past.tally import Tally, lost_rows, with_due_rows
 from outbox_pipeline.watch.sources.sample import (
     AskedTable,
     ConnectSample,
@@ -49,6 +50,23 @@ _NOT_COUNTED: Final = "the server is a standby, so its statistics do not count c
 _WITHOUT_KAFKA: Final = "no Kafka broker was queried, and Connect lists the topic but not its size"
 _WITHOUT_TOPICS: Final = "no Kafka broker was queried, and Connect does not list the connector's topics"
 _NOT_VISIBLE: Final = "the topic is not visible on this Kafka cluster, or to this user"
+
+
+class Tally(NamedTuple):
+    """One table's row and record counts since the last reset. Times are epoch seconds, or 0 if unset."""
+
+    earlier: int = 0  # records from before the start whose rows may be counted after it
+    rows: int = 0
+    records: int = 0
+    due: int = 0  # the rows that must have a record once the slot has passed `due_wal`
+    due_wal: int = 0
+    due_at: float = 0.0
+    short_at: float = 0.0  # when the previous tally was reset with a shortfall
+
+    @property
+    def is_short(self) -> bool:
+        """Whether significantly fewer records than rows were counted, for any reason."""
+        return _exceeds(self.rows, self.records, DOUBTFUL_ROWS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -465,3 +483,35 @@ def _restored_table(entry: Mapping[str, Any]) -> TableArrivals:
     values["oids"] = tuple(values.get("oids", ()))
     values["topics"] = tuple(values.get("topics", ()))
     return TableArrivals(**{**entry, "table": AskedTable(**values), "tally": Tally(*entry["tally"])})
+
+
+# A smaller shortfall may be noise: an INSERT ... ON CONFLICT that loses a race is counted, but not sent.
+NOISE_SHARE: Final = 0.1
+DOUBTFUL_ROWS: Final = 20  # from this shortfall on, the table is no longer reported as delivered
+LOST_ROWS: Final = 100  # from this shortfall on, a loss is reported once the slot has passed the rows
+
+
+def with_due_rows(tally: Tally, at: float, wal_position: int) -> Tally:
+    """If the tally has significantly fewer records than rows, mark the rows as due.
+
+    Due rows must have a record in Kafka once the slot has passed `wal_position`.
+
+    The tally is returned unchanged if rows are already due, or if delayed statistics or noise can explain the
+    shortfall.
+    """
+    due = tally.rows - tally.earlier
+    if tally.due or not _exceeds(due, tally.records, LOST_ROWS):
+        return tally
+    return tally._replace(due=due, due_wal=wal_position, due_at=at)
+
+
+def lost_rows(tally: Tally) -> int:
+    """Return the number of rows that were lost, or 0 if the shortfall is insignificant.
+
+    Call this only after the slot has advanced past `tally.due_wal`.
+    """
+    return tally.due - tally.records if _exceeds(tally.due, tally.records, LOST_ROWS) else 0
+
+
+def _exceeds(rows: int, records: int, at_least: int) -> bool:
+    return rows - records >= max(at_least, rows * NOISE_SHARE)

@@ -35,11 +35,7 @@ from outbox_pipeline.watch.rules import (
 from outbox_pipeline.watch.rules.figures import wal_figures
 from outbox_pipeline.watch.rules.next_steps import change_setting, look_at_connector
 from outbox_pipeline.watch.rules.privileges import missing_privilege
-from outbox_pipeline.watch.rules.slot_and_offset import (
-    holder,
-    position,
-    task_runs,
-)
+from outbox_pipeline.watch.rules.slot_and_offset import holder, position, task_runs
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
 RESUME = NextStep(

@@ -29,10 +29,7 @@ from outbox_pipeline.watch.rules import (
 )
 from outbox_pipeline.watch.rules.figures import wal_figures
 from outbox_pipeline.watch.rules.next_steps import look_at_slot
-from outbox_pipeline.watch.rules.slot_and_offset import (
-    fails_before_first_offset,
-    seen_before,
-)
+from outbox_pipeline.watch.rules.slot_and_offset import fails_before_first_offset, seen_before
 
 
 @rule_of("slot_lost", Setup.TABLES | Setup.UNKNOWN)

@@ -15,10 +15,7 @@ from outbox_pipeline.servers.plan import APPLY
 from outbox_pipeline.servers.postgres.positions import RECOVER, RECOVERY
 from outbox_pipeline.servers.postgres.providers import OWN_SERVER, Provider
 from outbox_pipeline.servers.postgres.shell_commands import psql
-from outbox_pipeline.watch.rules.failure_causes import (
-    FailureCause,
-    cause_of,
-)
+from outbox_pipeline.watch.rules.failure_causes import FailureCause, cause_of
 from outbox_pipeline.watch.rules.next_steps import add_table, change_publication, identifier, table
 from outbox_pipeline.watch.sources.sample import WatchedNames
 

@@ -13,7 +13,7 @@ from typing import Any
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaException
 
 from outbox_connectors.definition import Kafka
-from outbox_connectors.shared.clients.group_descriptions import describing_groups
+from outbox_connectors.shared.kafka.group_descriptions import describing_groups
 from outbox_pipeline.reconciliation.hanging_transactions import TransactionFinder
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import Administrator, ClientPool, PerCluster, open_administrator

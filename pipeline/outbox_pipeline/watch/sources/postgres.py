@@ -21,7 +21,7 @@ from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql
 from outbox_pipeline.connect import source_server
 from outbox_pipeline.database_checks import captured_table, missing_heartbeat
-from outbox_pipeline.handle import LockHolder, lock_key
+from outbox_pipeline.live_pipeline import LockHolder, lock_key
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.postgres import (
     captured_tables,

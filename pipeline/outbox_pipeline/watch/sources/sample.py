@@ -15,7 +15,7 @@ from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, CaptureShard
 from outbox_connectors.findings import Finding
 from outbox_pipeline.destinations.protocol import DestinationNames, DestinationSample
-from outbox_pipeline.handle import LockHolder
+from outbox_pipeline.live_pipeline import LockHolder
 from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.reconciliation.hanging_transactions import OverdueTransaction
 from outbox_pipeline.servers.kafka.unread_records import Unread

@@ -30,8 +30,8 @@ from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.postgres import shard_layout, slots
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.postgres.trust import TrustPolicy
+from outbox_pipeline.watch.sources.connector_database import IdentityCheck, IdentitySource
 from outbox_pipeline.watch.sources.disk import SizedDisk, measure_path
-from outbox_pipeline.watch.sources.identity import IdentityCheck, IdentitySource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.own_topics import mark_foreign_topics
 from outbox_pipeline.watch.sources.pending import SLOWEST_SECONDS, PendingLook, await_looks

@@ -1,1 +1,0 @@
-"""PostgreSQL and Kafka client helpers shared by the pipeline and consumer packages."""

@@ -1,0 +1,1 @@
+"""Access to Kafka for both sides: errors of clients, offsets and headers."""

@@ -1,0 +1,1 @@
+"""Access to PostgreSQL for both sides: drivers, connections, SQL files, and changes to tables."""

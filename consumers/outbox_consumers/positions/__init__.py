@@ -1,0 +1,1 @@
+"""Where a consumer group continues in each partition, and the rows that store this."""

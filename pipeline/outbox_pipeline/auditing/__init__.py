@@ -1,0 +1,1 @@
+"""`audit`: compare all rows of the outbox with the topics."""

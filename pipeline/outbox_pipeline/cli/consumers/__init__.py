@@ -1,0 +1,1 @@
+"""The commands that act on a consumer, its inbox or its webhooks."""

@@ -1,0 +1,1 @@
+"""`doctor` and `failover-check`: examine a set-up once, and change nothing."""

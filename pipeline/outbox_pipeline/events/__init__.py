@@ -1,0 +1,1 @@
+"""Commands for chosen events: `send`, `trace` and `replay`."""

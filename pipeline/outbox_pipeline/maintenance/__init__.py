@@ -1,0 +1,1 @@
+"""Prune old rows and create daily partitions, for `prune`, the watch and the relay."""

@@ -1,1 +1,0 @@
-"""Operate a live pipeline: audit, prune, replay, recover, switch publishers, and regular maintenance."""

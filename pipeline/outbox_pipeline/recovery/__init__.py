@@ -1,0 +1,1 @@
+"""`recover` and `write-off`: repair a pipeline, and publish its missing events or accept their loss."""
