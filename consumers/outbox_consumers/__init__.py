@@ -102,7 +102,7 @@ _MODULES = {
     "RecordLayout": "records.record_layout",
     "Reject": "errors",
     "RenamedConsumer": "errors",
-    "Result": "loop.trial",
+    "Result": "trial",
     "RetryStrategy": "handlers.retry",
     "Secret": "handlers.database",  # which imports it from the contract
     "Skip": "errors",

@@ -12,10 +12,11 @@ from psycopg.pq import TransactionStatus
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
+from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.state import gap_table
 
 LOCK_SECONDS = 120.0

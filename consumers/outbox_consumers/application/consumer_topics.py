@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import datetime
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import confluent_kafka
 import psycopg
@@ -15,7 +15,7 @@ from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.kafka.committed_offsets import CommittedOffset, copy_of_position
 from outbox_connectors.shared.kafka.kafka_refusals import missing_acl
-from outbox_connectors.shared.text.formatting import describe_reading
+from outbox_connectors.shared.text.formatting import OnProgress, describe_reading
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.errors import MissingTopic
 from outbox_consumers.kafka.kafka_settings import connection_settings
@@ -32,8 +32,6 @@ from outbox_consumers.loop.group_member import partition_of
 from outbox_consumers.positions.position import Partition, Position, choose_position
 from outbox_consumers.positions.saved_positions import GroupKey, SavedPositions
 from outbox_consumers.records.subscription import includes_topic
-
-OnProgress: TypeAlias = Callable[[str], None]
 
 BATCH_SIZE: Final = 1000
 QUIET_SECONDS: Final = 3.0  # a longer read reports its progress

@@ -6,8 +6,9 @@ from contextlib import AbstractContextManager
 
 from outbox_connectors.errors import Failed
 from outbox_connectors.shared.text.escaping import excerpt
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_consumers.application import Application
-from outbox_consumers.application.consumer_topics import ConsumerTopics, OnProgress, open_consumer_topics
+from outbox_consumers.application.consumer_topics import ConsumerTopics, open_consumer_topics
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import describe

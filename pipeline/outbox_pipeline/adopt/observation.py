@@ -20,6 +20,7 @@ from outbox_connectors.definition_file.loading import DefinitionSet
 from outbox_connectors.errors import AccessDenied, Failed, LoginFailed, OutboxError, Unreachable, UsageError
 from outbox_connectors.shared.postgres.postgres_connection import NO_SUCH_OBJECT
 from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql
 from outbox_pipeline.adopt import survey
@@ -36,7 +37,7 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.kafka_cluster import is_cluster_of
 from outbox_pipeline.connect.source_server import UnknownServer
 from outbox_pipeline.connect.transport import CONNECT_OUTAGE, ConnectIsDown
-from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
+from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.postgres import catalog, logins, tls_settings
 from outbox_pipeline.servers.postgres.logins import LoginSource
 from outbox_pipeline.servers.postgres.shell_commands import POSSIBLE

@@ -17,12 +17,13 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused
 from outbox_connectors.findings import NextStep, Problem, Severity
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.connect.transport import NotOffered
-from outbox_pipeline.servers import Connection, OnProgress, time_limits
+from outbox_pipeline.servers import Connection, time_limits
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 from outbox_pipeline.servers.postgres import catalog, lsn
 from outbox_pipeline.servers.postgres.catalog import Slot

@@ -17,7 +17,7 @@ import javaproperties
 from outbox_connectors.connector import strimzi
 from outbox_connectors.errors import UsageError
 from outbox_connectors.shared.text import shell
-from outbox_pipeline.servers import OnProgress
+from outbox_connectors.shared.text.formatting import OnProgress
 
 STANDARD_INPUT: Final = Path("-")
 _SUFFIXES: Final = (".json", ".properties", ".yaml", ".yml")

@@ -10,12 +10,13 @@ import psycopg
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.masking import Secret
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect import offsets, registration, restart_guard, source_database
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import OffsetChange, Positions
-from outbox_pipeline.servers import OnProgress, postgres
+from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.state import gap_table
 from outbox_pipeline.servers.state.gap_table import OFFSET_MOVED, Gap
 

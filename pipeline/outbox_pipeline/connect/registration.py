@@ -31,11 +31,11 @@ from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.escaping import json_text
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.masking import Secret
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, FieldError
 from outbox_pipeline.connect.source_server import is_same_server
-from outbox_pipeline.servers import OnProgress
 from outbox_pipeline.servers.postgres.positions import publication_of
 
 POLL_SECONDS = 0.5

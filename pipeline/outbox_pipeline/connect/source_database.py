@@ -28,9 +28,10 @@ from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError, Refused, Unreachable
 from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.servers import Connection, OnProgress, time_limits
+from outbox_pipeline.servers import Connection, time_limits
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 from outbox_pipeline.servers.postgres import catalog
 from outbox_pipeline.servers.postgres.catalog import Slot

@@ -18,7 +18,8 @@ from outbox_connectors.shared.service.metrics import MetricReading
 from outbox_connectors.shared.text.shell import Sentence, outboxctl, sentence
 
 if TYPE_CHECKING:
-    from outbox_pipeline.servers import Connection, OnProgress
+    from outbox_connectors.shared.text.formatting import OnProgress
+    from outbox_pipeline.servers import Connection
     from outbox_pipeline.servers.plan import ProvisioningStep, RemovalStep
     from outbox_pipeline.servers.postgres.row_format import RowFormat
 

@@ -10,12 +10,13 @@ import psycopg
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.postgres.table_locks import TableBusy
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.live_pipeline import Pipeline, open_pipeline, silent
 from outbox_pipeline.maintenance import prune
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.provision.pipeline import execute_sql
-from outbox_pipeline.servers import Connection, OnProgress
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ChangeKind, State
 from outbox_pipeline.servers.postgres import catalog, live_table
 

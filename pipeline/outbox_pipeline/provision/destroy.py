@@ -19,6 +19,7 @@ from outbox_connectors.connector.versions import CHANGES_OFFSETS
 from outbox_connectors.definition import DESTINATIONS, Definition, TableName
 from outbox_connectors.errors import OutboxError, Refused, Unreachable
 from outbox_connectors.shared.postgres import table_locks
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.destinations import destination_of
@@ -34,7 +35,7 @@ from outbox_pipeline.provision import (
     roles,
     tables,
 )
-from outbox_pipeline.servers import Connection, OnProgress, postgres
+from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.plan import HOLDS_EVENTS, Removal, RemovalStep, StillUsed, removal_of
 from outbox_pipeline.servers.postgres import (
     catalog,

@@ -9,9 +9,10 @@ from outbox_connectors.connector.versions import ASSUMED, Version
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import preserved_properties
 from outbox_connectors.errors import Unreachable, UsageError
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.servers import OnProgress, postgres, time_limits
+from outbox_pipeline.servers import postgres, time_limits
 
 
 def check_resource_names(definition: Definition, clusters: dict[str, str]) -> None:

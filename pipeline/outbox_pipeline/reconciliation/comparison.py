@@ -24,6 +24,7 @@ from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.errors import Failed
 from outbox_connectors.record import time_text
 from outbox_connectors.shared.text import formatting
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation import expiry, kept_rows
 from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT, Checkpoint, Mark, TopicProgress
@@ -40,7 +41,7 @@ from outbox_pipeline.reconciliation.status import (
     ReasonCode,
     ReconciliationStatus,
 )
-from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
+from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.kafka.offset_reader import Partition
 from outbox_pipeline.servers.postgres import shard_layout, snapshots
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape, beside_parameters

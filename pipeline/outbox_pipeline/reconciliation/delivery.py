@@ -13,10 +13,11 @@ import psycopg
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_pipeline.connect import heartbeats
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, ReconciliationStatus
 from outbox_pipeline.reconciliation.status import Awaited
-from outbox_pipeline.servers import Connection, OnProgress
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import catalog
 
 DELETABLE: Final = (Outcome.DELIVERED, Outcome.SUPERSEDED, Outcome.WRITTEN_OFF)

@@ -18,7 +18,7 @@ from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition, Encoding, Kafka, RowPolicy
 from outbox_connectors.errors import Unreachable
-from outbox_connectors.shared.text.formatting import describe_reading
+from outbox_connectors.shared.text.formatting import OnProgress, describe_reading
 from outbox_pipeline.reconciliation import doubt, expiry, kept_rows
 from outbox_pipeline.reconciliation.checkpoint import (
     MAX_BIGINT,
@@ -41,7 +41,7 @@ from outbox_pipeline.reconciliation.records import (
 )
 from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
 from outbox_pipeline.reconciliation.status import UNRESOLVED, Outcome, ReasonCode
-from outbox_pipeline.servers import OnProgress, time_limits
+from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import ClientPool, PerCluster
 from outbox_pipeline.servers.kafka.offset_reader import GONE, Partition
 from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames, IdKind, OutboxShape

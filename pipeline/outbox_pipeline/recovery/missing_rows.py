@@ -11,7 +11,7 @@ from typing import Any
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, Refused, UsageError
-from outbox_connectors.shared.text.formatting import count
+from outbox_connectors.shared.text.formatting import OnProgress, count
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.auditing.audit import MAX_LISTED
 from outbox_pipeline.events import replay
@@ -32,7 +32,7 @@ from outbox_pipeline.reconciliation.checkpoint import OutcomeGroup
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import UNRESOLVED
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.servers import OnProgress, time_limits
+from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import open_administrator, topics
 from outbox_pipeline.servers.postgres import auxiliary_tables, live_table, outbox_shape, snapshots
 from outbox_pipeline.servers.state import gap_table, publisher

@@ -21,12 +21,13 @@ from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.versions import CHANGES_OFFSETS, MODES_WITHOUT_SNAPSHOT, PROVISIONING
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.connect import control, offsets, registration, source_server
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.new_topics import with_replicas
 from outbox_pipeline.connect.registration import Registration
-from outbox_pipeline.servers import OnProgress, postgres
+from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import shard_layout
 from outbox_pipeline.servers.state import local_state
 

@@ -8,13 +8,13 @@ from pathlib import Path
 
 from outbox_connectors.errors import Failed, OutboxError, UsageError
 from outbox_connectors.findings import Finding
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_pipeline.connect import control, registration
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.connect.connector_files import ConnectorFile
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.registration import Registration
 from outbox_pipeline.registration import connector_update
-from outbox_pipeline.servers import OnProgress
 
 
 @dataclass(slots=True)

@@ -24,9 +24,10 @@ from typing import TYPE_CHECKING
 import psycopg
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_pipeline.relay.settings import OnPoison, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
-from outbox_pipeline.servers import OnProgress, postgres
+from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import outbox_shape
 
 if TYPE_CHECKING:

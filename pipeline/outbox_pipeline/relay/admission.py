@@ -12,6 +12,7 @@ from typing import Final
 
 from outbox_connectors.definition import DESTINATIONS, Definition
 from outbox_connectors.errors import Failed, Refused
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import source_database
@@ -21,7 +22,7 @@ from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import history_columns, other_databases, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
-from outbox_pipeline.servers import Connection, OnProgress, postgres
+from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.plan import ChangeKind, State
 from outbox_pipeline.servers.postgres import catalog, live_table, row_format
 from outbox_pipeline.servers.state import gap_table, origin, publisher

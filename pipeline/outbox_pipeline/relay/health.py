@@ -11,7 +11,7 @@ from typing import Final
 from outbox_connectors.shared.service.health_port import open_health_port
 from outbox_connectors.shared.service.http_port import base_url
 from outbox_connectors.shared.service.metrics import MetricReading, labelled
-from outbox_pipeline.servers import OnProgress
+from outbox_connectors.shared.text.formatting import OnProgress
 
 MetricSource = Callable[[], Iterable[MetricReading]]
 

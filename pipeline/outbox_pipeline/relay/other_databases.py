@@ -25,12 +25,13 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError, Refused
 from outbox_connectors.shared.service import backoff
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.source_database import GUIDE
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.protocol import ProgressRecord
-from outbox_pipeline.servers import Connection, OnProgress, postgres
+from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.state.relay_names import relay_names
 
 APPLICATION_NAME: Final = "outboxctl copy check"

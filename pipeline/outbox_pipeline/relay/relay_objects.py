@@ -17,6 +17,7 @@ from psycopg.rows import dict_row
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.errors import Failed, Refused
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
@@ -35,7 +36,7 @@ from outbox_pipeline.provision.pipeline import (
 from outbox_pipeline.relay import history_columns
 from outbox_pipeline.relay.settings import DEFAULT_STRIPES
 from outbox_pipeline.relay.worker_session import identifiers, index_key
-from outbox_pipeline.servers import Connection, OnProgress
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import (
     FieldChange,
     ObjectPlan,

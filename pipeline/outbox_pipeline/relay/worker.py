@@ -26,6 +26,7 @@ from outbox_connectors.errors import Failed, Unreachable
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.text.escaping import unwrap_lines
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.protocol import BrokenRows, Fault, RefusedBatch, UnconfirmedBatch
@@ -36,7 +37,7 @@ from outbox_pipeline.relay.settings import BYTES_PER_ROW, OnPoison, RelaySetting
 from outbox_pipeline.relay.stripes import Batch, OwnedStripe, is_within_budget, moves
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from outbox_pipeline.relay.worker_session import RelaySession, only_topic
-from outbox_pipeline.servers import OnProgress, postgres
+from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.state import publisher
 
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers

@@ -22,6 +22,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.shared.service.signals import trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_pipeline.relay.health import (
     REPORT_SECONDS,
     MetricSource,
@@ -33,7 +34,6 @@ from outbox_pipeline.relay.health import (
 from outbox_pipeline.relay.settings import RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker, UnwritableRows
-from outbox_pipeline.servers import OnProgress
 
 # More objects than a batch allocates. With Python's default of 700, garbage collection takes a third of the
 # time spent building records.

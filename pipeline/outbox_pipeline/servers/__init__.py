@@ -5,10 +5,7 @@ transactions. `postgres.positions` checks a slot against a stored offset. `postg
 tables are safe to use. `state.origin` detects a copy of the database.
 """
 
-from collections.abc import Callable
-
 import psycopg
 from psycopg.rows import TupleRow
 
 Connection = psycopg.Connection[TupleRow]
-OnProgress = Callable[[str], None]  # reports a line of progress

@@ -18,6 +18,7 @@ from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition, ManagedBy
 from outbox_connectors.errors import Failed, Refused
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import restart_guard
@@ -31,7 +32,7 @@ from outbox_pipeline.provision.pipeline import create_missing_topics
 from outbox_pipeline.reconciliation import delivery
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.worker_session import read_highest_position
-from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
+from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.kafka.topic_reader import topic_pattern
 from outbox_pipeline.servers.postgres import (
     catalog,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 
 def size(count: float) -> str:
     """Format a number of bytes: `0 B`, `312 kB`, `4.2 GB` (powers of 1024, as PostgreSQL counts)."""
@@ -63,3 +65,6 @@ def describe_reading(verb: str, done: int, total: int, seconds: float) -> Runnin
     """Say how many records were processed in `seconds`, and estimate the remaining time."""
     left = duration(seconds * (total - done) / done)
     return RunningTotal(f"{verb} {done:,} of {total:,} records ({100 * done // total} %), about {left} left")
+
+
+OnProgress = Callable[[str], None]  # reports a line of progress

@@ -99,10 +99,11 @@ class InboxTarget:
     options: InboxOptions
     reference: str | None = None
     app: application.Application | None = None
+    jobs_name: str | None = None  # of the application
 
     def includes(self, consumer: str) -> bool:
         """Return whether `consumer` is selected. Every consumer is selected if no application was given."""
-        return self.app is None or consumer in (self.app.name, self.app._database.consumer)
+        return self.app is None or consumer in (self.app.name, self.jobs_name)
 
 
 def pass_inbox(command: Callable[..., CommandResult]) -> Callable[..., CommandResult]:
@@ -129,12 +130,13 @@ def _find_target(reference: str | None, dsn: str, table: str) -> InboxTarget:
             "the argument is not MODULE:APP", remedy="pass a value such as billing:app, or use --dsn"
         )
 
+    from outbox_consumers.application import introspection
+
     app = _load_quietly(reference)
     given_table = None if context.get_parameter_source("table") is ParameterSource.DEFAULT else table
     options = application_options(reference, dsn=given_dsn, table=given_table)
-    return InboxTarget(
-        Secret(dsn) if given_dsn else app.dsn, given_table or app.table, options, reference, app
-    )
+    chosen_dsn, jobs_name = Secret(dsn) if given_dsn else app.dsn, introspection.jobs_name_of(app)
+    return InboxTarget(chosen_dsn, given_table or app.table, options, reference, app, jobs_name)
 
 
 def find_reference(target: InboxTarget, name: str) -> str | None:
@@ -207,6 +209,7 @@ def _load_consumer(inbox: str, *, needs_topics: bool) -> AuditedConsumer:
         dsn = Secret(consumer_dsn(inbox, "--inbox"))
         return AuditedConsumer(dsn, DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS), inbox)
 
+    from outbox_consumers.application import introspection
     from outbox_consumers.application.topics import group_of, receiver_of
 
     app = _load_quietly(inbox)
@@ -216,11 +219,11 @@ def _load_consumer(inbox: str, *, needs_topics: bool) -> AuditedConsumer:
         app.dsn,
         app.table,
         app.name,
-        app._subscription() if receiver or needs_topics else _NO_EVENTS,
+        introspection.subscription_of(app) if receiver or needs_topics else _NO_EVENTS,
         reference=inbox,
         group=group,
-        jobs_name=app._database.consumer,
-        consumer_name=None if receiver is None else receiver._consumer_name(app.table),
+        jobs_name=introspection.jobs_name_of(app),
+        consumer_name=None if receiver is None else introspection.consumer_name_of(receiver, app.table),
     )
 
 

@@ -150,7 +150,7 @@ def _selecting(command: Callable[..., CommandResult]) -> Callable[..., CommandRe
             topic=given.pop("topic"),
         )
         if target.app is not None and wanted.consumer is None:
-            wanted = replace(wanted, consumer=target.app.name, jobs_name=target.app._database.consumer)
+            wanted = replace(wanted, consumer=target.app.name, jobs_name=target.jobs_name)
 
         *_, group, verb = click.get_current_context().command_path.split()
         with _open_session(target.dsn.value, f"{group} {verb}", target.table) as conn:

@@ -15,7 +15,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.text import formatting
 from outbox_connectors.shared.text.shell import outboxctl
-from outbox_consumers.application import Application
+from outbox_consumers.application import Application, introspection
 from outbox_consumers.application.check import Forecast, Rehearsal, examine_name, find_old_events, rehearse
 from outbox_consumers.application.owed import OwedEvents, count_owed
 from outbox_consumers.application.topics import receiver_of
@@ -167,7 +167,9 @@ def _needed_rewind(app: Application, own: Sequence[StoredGroup], reference: str)
     receiver = receiver_of(app)
     if receiver is None:
         return None
-    return rewind_reminder(own, receiver._handled.routes.by_type, datetime.now(UTC), reference)
+    return rewind_reminder(
+        own, introspection.handled_routes_of(receiver).by_type, datetime.now(UTC), reference
+    )
 
 
 def _findings(rehearsal: Rehearsal) -> Entries:

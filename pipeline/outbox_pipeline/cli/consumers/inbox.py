@@ -18,7 +18,7 @@ from outbox_connectors.shared.postgres import table_locks
 from outbox_connectors.shared.text import quantities
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import durable, sql
-from outbox_consumers.application import account
+from outbox_consumers.application import account, introspection
 from outbox_consumers.application.account import EntryCount, EventState, StateReason
 from outbox_consumers.application.topics import type_text
 from outbox_consumers.inbox import discard_index, retention, row_security, schema
@@ -336,11 +336,11 @@ def maintain(reference: str, duration: str | None, also: tuple[str, ...], dry_ru
     ones.
     """
     app = consumer_database.load_application(reference)
-    window = app._read_id_window(_duration(duration) if duration else None)
+    window = introspection.read_id_window(app, _duration(duration) if duration else None)
     pruned = 0
     with inbox_session.open_inbox_session(app.dsn.value, "inbox maintain", app.table) as conn:
         partitions = retention.read_partitions(conn, app.table)
-        names = (app.name, *app._maintenance.also, *also)
+        names = (*introspection.maintained_names(app), *also)
         todo = retention.plan(partitions, datetime.now(UTC), window, names)
         todo = retention.spare_others(conn, app.table, todo)
         if not dry_run:

@@ -12,7 +12,7 @@ from outbox_connectors.errors import Refused, UsageError, nearest
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import Consumer
-from outbox_consumers.application import rewind
+from outbox_consumers.application import introspection, rewind
 from outbox_consumers.application.rewind import RewindPlan, RewindRequest
 from outbox_consumers.application.topics import group_of, open_topics, receiver_of, type_text
 from outbox_consumers.kafka.topic_listing import describe_truncated
@@ -119,9 +119,10 @@ def rewind_(
 
 
 def _handled_types(consumer: Consumer, names: Sequence[str]) -> frozenset[bytes]:
+    routes = introspection.routes_of(consumer)
     for name in names:
-        if name.encode() not in consumer._routes.by_type:
-            handled = [known.decode() for known in consumer._routes.by_type if isinstance(known, bytes)]
+        if name.encode() not in routes.by_type:
+            handled = [known.decode() for known in routes.by_type if isinstance(known, bytes)]
             raise UsageError(f"{consumer.name} has no handler for {name}", remedy=nearest(name, handled))
     return frozenset(name.encode() for name in names)
 
@@ -210,9 +211,10 @@ def _warnings(consumer: Consumer, plan: RewindPlan) -> Iterator[str]:
     if plan.inbox_since is not None:
         yield f"the inbox no longer has the ids of events before {plan.inbox_since:%Y-%m-%d %H:%M} UTC"
     if plan.too_old:
-        if consumer._routes.trusts_stale:
+        routes = introspection.routes_of(consumer)
+        if routes.trusts_stale:
             fate = "they will be handled, perhaps for the second time"
-        elif consumer._routes.stale is None:
+        elif routes.stale is None:
             fate = "they will be skipped, unless they have neither a UUIDv7 nor occurred_at"
         else:
             fate = "they will become dead letters, unless they have neither a UUIDv7 nor occurred_at"

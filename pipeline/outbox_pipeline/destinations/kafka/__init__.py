@@ -14,13 +14,14 @@ from typing import ClassVar
 from outbox_connectors.definition import USUAL_REPLICAS, Definition, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import OutboxEvent
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import Sentence
 from outbox_pipeline.destinations.kafka import event_topics, progress
 from outbox_pipeline.destinations.kafka.outages import OutageMonitor, reach_brokers
 from outbox_pipeline.destinations.kafka.producers import KafkaProducer, TopicLimits
 from outbox_pipeline.destinations.protocol import Destination, DestinationNames, Producers, ProgressRecord
-from outbox_pipeline.servers import Connection, OnProgress, time_limits
+from outbox_pipeline.servers import Connection, time_limits
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.plan import (
     HOLDS_EVENTS,

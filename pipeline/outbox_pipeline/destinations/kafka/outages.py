@@ -23,7 +23,7 @@ from confluent_kafka.admin import TopicMetadata
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service import backoff
-from outbox_pipeline.servers import OnProgress
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_pipeline.servers.kafka import open_administrator, place
 
 # Kafka replaces a silent leader after 9 seconds (broker.session.timeout.ms).

@@ -17,10 +17,10 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed
 from outbox_connectors.shared.kafka.connection_watch import ConnectionWatch
 from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_pipeline.destinations.kafka.producers import CLIENT_DEFAULTS
 from outbox_pipeline.destinations.protocol import PROGRESS_DELAY_SECONDS, ProgressRecord
-from outbox_pipeline.servers import OnProgress
 from outbox_pipeline.servers.kafka import TO_THE_END, client_settings, new_client, open_groupless_consumer
 from outbox_pipeline.servers.state.relay_names import relay_names
 

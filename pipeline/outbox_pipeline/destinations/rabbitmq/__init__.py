@@ -17,6 +17,7 @@ from outbox_connectors.errors import UsageError
 from outbox_connectors.findings import Finding, NextStep, Problem, Severity
 from outbox_connectors.record import OutboxEvent
 from outbox_connectors.shared.local_host import is_local
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.shell import Sentence, outboxctl, sentence
 from outbox_pipeline.destinations.protocol import (
     NEED_KAFKA,
@@ -26,7 +27,6 @@ from outbox_pipeline.destinations.protocol import (
     Producers,
 )
 from outbox_pipeline.destinations.rabbitmq.message import routing_key_of
-from outbox_pipeline.servers import OnProgress
 from outbox_pipeline.servers.plan import ProvisioningStep, RemovalStep
 
 

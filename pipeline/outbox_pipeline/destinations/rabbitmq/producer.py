@@ -35,10 +35,11 @@ from pika.exceptions import ChannelClosed
 from outbox_connectors.definition import RabbitMQ
 from outbox_connectors.errors import DefinitionError, Failed, Unreachable
 from outbox_connectors.record import Row
+from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_pipeline.destinations.protocol import UNROUTABLE, BrokenRows, Producer, UnconfirmedBatch
 from outbox_pipeline.destinations.rabbitmq.client import CLIENT_ERRORS, ExchangeClient, failure, parameters
 from outbox_pipeline.destinations.rabbitmq.message import AmqpMessage, rounds, row_message, why_unsendable
-from outbox_pipeline.servers import OnProgress, time_limits
+from outbox_pipeline.servers import time_limits
 
 MAX_WINDOW: Final = 10_000
 QUEUE_CHECK_SECONDS: Final = 1.0  # between two checks that the queues of `relay.queues` exist

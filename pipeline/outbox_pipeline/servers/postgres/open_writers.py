@@ -15,7 +15,8 @@ from psycopg import sql
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import Failed
 from outbox_connectors.shared.service import backoff
-from outbox_pipeline.servers import Connection, OnProgress
+from outbox_connectors.shared.text.formatting import OnProgress
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import read_rows
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction
 
