@@ -79,27 +79,27 @@ def new(own_stack: Stack, new_database: Callable[[Stack], Database], tmp_path: P
 
 
 def with_connector(p: PagedPipeline, config: dict[str, str] | None = None) -> PagedPipeline:
-    p.define(connect={"config": config or {}})
-    p.run("apply")
-    p.start("watch")
+    p.edit(connect={"config": config or {}})
+    p.succeed("apply")
+    p.serve("watch")
     p.start_prometheus()
     return p
 
 
 def with_relay(p: PagedPipeline, *groups: str, watch: bool = True) -> PagedPipeline:
-    p.define(watch={"groups": [f"{p.name}-{group}" for group in groups]})
-    p.run("relay", "--init")
-    p.start("relay")
+    p.edit(watch={"groups": [f"{p.name}-{group}" for group in groups]})
+    p.succeed("relay", "--init")
+    p.serve("relay")
     if watch:
-        p.start("watch")
+        p.serve("watch")
     p.start_prometheus()
     return p
 
 
 def with_tables(p: PagedPipeline, rows: int, config: dict[str, str]) -> PagedPipeline:
     p.register(rows, config)
-    until(lambda: p.sql("SELECT FROM pg_replication_slots WHERE slot_name = %s", p.name), "the slot")
-    p.start("watch")
+    until(lambda: p.execute("SELECT FROM pg_replication_slots WHERE slot_name = %s", p.name), "the slot")
+    p.serve("watch")
     p.start_prometheus()
     return p
 
@@ -111,9 +111,9 @@ def lost_slot(p: PagedPipeline) -> float:
     with_connector(p).run("connectors", "stop")
     p.write()
     limit_wal(p.stack, "1MB")
-    while not p.sql("SELECT FROM pg_replication_slots WHERE wal_status = 'lost'"):
+    while not p.execute("SELECT FROM pg_replication_slots WHERE wal_status = 'lost'"):
         for statement in ("SELECT pg_current_xact_id()", "SELECT pg_switch_wal()", "CHECKPOINT"):
-            p.sql(statement)
+            p.execute(statement)
     limit_wal(p.stack, USUAL_LIMIT)
     return time.time()
 
@@ -141,15 +141,15 @@ def restarting_consumer_and_restarting_watch(p: PagedPipeline) -> float:
 
 def restarting_relay_without_a_watch(p: PagedPipeline) -> float:
     with_relay(p, watch=False).kill("relay")
-    p.define(kafka={"topic": f"{p.name}.new.{{aggregate_type}}", "defaults": {"replication_factor": 5}})
+    p.edit(kafka={"topic": f"{p.name}.new.{{aggregate_type}}", "defaults": {"replication_factor": 5}})
     p.write(100)  # their topic cannot be created
-    p.start("relay")
+    p.serve("relay")
     p.repeat(lambda: p.restart("relay"), 30)
     return time.time()
 
 
 def restarting_snapshot(p: PagedPipeline) -> float:
-    p.sql(f"ALTER DATABASE {p.database.name} SET transaction_timeout = '20s'")
+    p.execute(f"ALTER DATABASE {p.database.name} SET transaction_timeout = '20s'")
     began = time.time()
     with_tables(p, 20_000, SLOW_SNAPSHOT)
     return began
@@ -213,7 +213,7 @@ def rolling_deployments(p: PagedPipeline) -> Check:
 def updates_of_an_idle_connector(p: PagedPipeline) -> Check:
     with_tables(p, 10, {})
     sizes = itertools.count(1000)
-    p.repeat(lambda: p.client.put_config(p.name, {**p.config, "max.batch.size": str(next(sizes))}), 60)
+    p.repeat(lambda: p.connect.put_config(p.name, {**p.config, "max.batch.size": str(next(sizes))}), 60)
     return lambda: p.query('outbox_finding{key="connector_flapping"} == 1')
 
 
@@ -237,11 +237,11 @@ def backfill_in_one_transaction(p: PagedPipeline) -> Check:
 
 def backdated_backfill_through_the_relay(p: PagedPipeline) -> Check:
     p.throttle(p.name, 4000)
-    p.define(kafka={"client": {"client.id": p.name}})
-    p.run("relay", "--init")
+    p.edit(kafka={"client": {"client.id": p.name}})
+    p.succeed("relay", "--init")
     p.write(60_000, age="1 year")
-    p.start("relay", "--batch", "10")
-    p.start("watch")
+    p.serve("relay", "--batch", "10")
+    p.serve("watch")
     p.start_prometheus()
     return lambda: p.query("outbox_topic_records_total > 1000 < 60000")
 

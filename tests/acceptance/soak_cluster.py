@@ -22,7 +22,6 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, ElectionType, KafkaExcep
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from fixtures.consumer import Bench, create_tables, running
-from fixtures.provision import Pipeline
 from fixtures.stack import Stack, run, running_stack
 from local_stack.cluster import BROKERS, WORKERS, node_id
 from local_stack.processes import descendants
@@ -30,9 +29,10 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import Reader
-from support.ledger_pipeline import LedgerPipeline, Publisher, create_database, define_pipeline
+from support.harness import Pipeline
 from support.outages import Fault, await_commits, interrupt_service, survive
 from support.waiting import PATIENCE_SECONDS, until
+from support.workload import Publisher, Workload, create_database, define_pipeline
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = yaml.safe_load((ROOT / "examples" / "three-brokers.yaml").read_text())
@@ -66,14 +66,14 @@ def succeed(pipeline: Pipeline, *arguments: str) -> None:
     assert answer.code == 0, answer
 
 
-def longest_delay(loaded: LedgerPipeline, since: float) -> float:
+def longest_delay(loaded: Workload, since: float) -> float:
     """Return the longest time from commit to effect among the events written since a moment."""
     applied = loaded.pipeline.sql("SELECT event_id::text, extract(epoch FROM applied_at)::float FROM effect")
     committed = loaded.writer.committed
     return float(max(at - committed[one] for one, at in applied if committed.get(one, 0) >= since))
 
 
-def repeated_records(loaded: LedgerPipeline) -> int:
+def repeated_records(loaded: Workload) -> int:
     definition, ids = loaded.pipeline.site.definition, list[str | None]()
     with Reader(definition.kafka) as reader:
         reader.follow(re.compile(definition.kafka.topic_of("count")))
@@ -116,7 +116,7 @@ def victims(admin: AdminClient) -> Iterator[tuple[str, str]]:
     yield from (("worker", name) for name in WORKERS[:2])
 
 
-def gaps_after(action: Callable[[], object], loaded: Sequence[LedgerPipeline]) -> str:
+def gaps_after(action: Callable[[], object], loaded: Sequence[Workload]) -> str:
     since = time.time()
     action()
     await_commits(loaded, EVENTS_AFTER_A_KILL)
@@ -143,12 +143,12 @@ def test_killing_brokers_and_connect_workers_does_not_lose_duplicate_or_reorder_
     relayed, admin = new_pipeline(cluster, "relayed", tmp_path), admin_of(cluster)
     succeed(relayed, "relay", "--init", "--stripes", "2")
     with (
-        LedgerPipeline(sharded, Publisher.CONNECTOR, rate=RATE).running() as cdc,
-        LedgerPipeline(relayed, Publisher.RELAY, rate=RATE).running() as relay,
+        Workload(sharded, Publisher.CONNECTOR, rate=RATE).running() as cdc,
+        Workload(relayed, Publisher.RELAY, rate=RATE).running() as relay,
     ):
         loaded = [cdc, relay]
         for one in loaded:
-            one.start_writing()
+            one.writer.start()
         gaps_after(lambda: None, loaded)  # until everything has started
         print(f"\nlongest delay from commit to effect\nno kill: {gaps_after(lambda: None, loaded)}")
         megabytes = megabytes_of_servers()
@@ -158,7 +158,7 @@ def test_killing_brokers_and_connect_workers_does_not_lose_duplicate_or_reorder_
             until(lambda: all_in_sync(admin), "all replicas are in sync", pause_seconds=1)
 
         for one in loaded:
-            one.stop_writing()
+            one.writer.stop()
             one.await_effects()
             repeated = repeated_records(one)
             print(f"{one.summary()}; {repeated} records twice in the topic")
@@ -174,9 +174,9 @@ def test_pipelines_survive_a_rolling_broker_restart_without_intervention(
     admin = admin_of(cluster)
     with ExitStack() as started:
 
-        def start(name: str, publisher: Publisher) -> LedgerPipeline:
+        def start(name: str, publisher: Publisher) -> Workload:
             defined = new_pipeline(cluster, f"rolling_{name}", tmp_path)
-            pipeline = LedgerPipeline(defined, publisher, rate=RATE // 2)
+            pipeline = Workload(defined, publisher, rate=RATE // 2)
             return started.enter_context(pipeline.running())
 
         busy = [start("cdc", Publisher.CONNECTOR), start("busy", Publisher.RELAY)]
@@ -188,7 +188,7 @@ def test_pipelines_survive_a_rolling_broker_restart_without_intervention(
 
         for pipeline in busy + quiet:
             print(pipeline.summary())
-            pipeline.succeed("audit")
+            pipeline.pipeline.succeed("audit")
             assert not pipeline.followed
 
 

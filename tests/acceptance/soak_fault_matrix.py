@@ -16,8 +16,8 @@ from itertools import product
 import pytest
 
 from fixtures.stack import Stack, run, running_stack
-from support.ledger_pipeline import LedgerPipeline, Publisher, create_database, define_pipeline
 from support.outages import Fault, interrupt_relay, interrupt_service, survive
+from support.workload import Publisher, Workload, create_database, define_pipeline
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect, pytest.mark.timeout(1800)]
 
@@ -34,11 +34,11 @@ LONG_SECONDS = {"postgres": 75, "kafka": 125, "publishers": 75}
 @dataclass(frozen=True, slots=True)
 class Matrix:
     stacks: list[Stack]
-    busy: list[LedgerPipeline]
-    quiet: list[LedgerPipeline]
+    busy: list[Workload]
+    quiet: list[Workload]
 
     @property
-    def pipelines(self) -> list[LedgerPipeline]:
+    def pipelines(self) -> list[Workload]:
         return self.busy + self.quiet
 
 
@@ -66,7 +66,7 @@ def matrix(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Matrix]:
                     },
                     connect={"config": {"poll.interval.ms": 50}},  # for less CPU time while idle
                 )
-                pipeline = LedgerPipeline(defined, publisher, transactions=transactions, rate=RATE)
+                pipeline = Workload(defined, publisher, transactions=transactions, rate=RATE)
                 (matrix.busy if traffic == "busy" else matrix.quiet).append(pipeline)
                 started.enter_context(pipeline.running())
 
@@ -94,4 +94,4 @@ def test_every_event_is_applied_once_after_an_outage_of_any_pipeline_component(
 def test_audit_succeeds_for_every_pipeline_after_the_injected_outages(matrix: Matrix) -> None:
     print("", *(pipeline.summary() for pipeline in matrix.pipelines), sep="\n")
     for pipeline in matrix.pipelines:
-        pipeline.succeed("audit")
+        pipeline.pipeline.succeed("audit")

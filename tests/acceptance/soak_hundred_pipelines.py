@@ -21,7 +21,6 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from psycopg import sql
 
-from fixtures.provision import PROGRAM, overlaid, run_outboxctl, site_document
 from fixtures.stack import Database, Stack, run, running_stack
 from local_stack.java import FLAGS_VARIABLE
 from outbox_connectors.definition_file.loading import load
@@ -29,6 +28,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.record import partition_of
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.live_pipeline import open_pipeline
+from support.harness import PROGRAM, overlaid, run_outboxctl, site_document
 from support.served_watch import served_watch
 from support.waiting import until
 

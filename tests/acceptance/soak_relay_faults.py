@@ -15,18 +15,18 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import run_outboxctl
 from fixtures.stack import Stack, run, running_stack
 from local_stack.cluster import BROKERS
 from outbox_connectors.definition import TopicSpec
 from outbox_connectors.definition_file import loading
 from outbox_pipeline.servers.kafka import topics
 from support.database_copies import at, physical_copy
+from support.harness import run_outboxctl
 from support.kafka_admin import administrator
-from support.ledger_pipeline import LedgerPipeline, Publisher, create_database, define_pipeline
 from support.network_proxy import network_proxy
 from support.outages import Fault, await_commits, interrupt_relay, interrupt_service, survive
 from support.waiting import PATIENCE_SECONDS, until
+from support.workload import Publisher, Workload, create_database, define_pipeline
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.timeout(1800)]
 
@@ -47,7 +47,7 @@ def servers(brokers: int) -> Iterator[Stack]:
         run(NAME, "reset")
 
 
-def longest_delay(loaded: LedgerPipeline) -> float:
+def longest_delay(loaded: Workload) -> float:
     """Return the longest time that an event of the writer has waited in the outbox."""
     [(delay,)] = loaded.pipeline.sql(
         "SELECT max(relayed_at - occurred_at) FROM outbox_history WHERE aggregate_type = 'count'"
@@ -70,13 +70,13 @@ def test_relay_keeps_delivering_after_a_failover_to_an_asynchronous_standby(
         standby = started.enter_context(physical_copy(database, follows=follows))
 
         defined = at(define_pipeline(database, tmp_path), database.name, address.port)
-        loaded = LedgerPipeline(defined, Publisher.RELAY, rate=100)
+        loaded = Workload(defined, Publisher.RELAY, rate=100)
         loaded.effects = at(defined, database.name, consumers.port).site.database
         started.enter_context(loaded.running())
         survive([lambda: None], busy=[loaded], quiet=[])  # until everything has started
 
         link.delay_seconds = lag_seconds
-        loaded.start_writing()
+        loaded.writer.start()
         await_commits([loaded], 200)
         link.is_cut = True
         stack.kill("postgres")
@@ -90,7 +90,7 @@ def test_relay_keeps_delivering_after_a_failover_to_an_asynchronous_standby(
         survive([lambda: None], busy=[loaded], quiet=[])
         assert longest_delay(loaded) < LONGEST_DELAY_SECONDS
         assert "may repeat some events" in (tmp_path / "failover-relay.log").read_text()
-        loaded.succeed("audit")
+        loaded.pipeline.succeed("audit")
 
 
 def test_delivery_continues_when_one_of_two_relays_is_cut_off_from_kafka(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_delivery_continues_when_one_of_two_relays_is_cut_off_from_kafka(tmp_pat
             proxy.is_cut = False
 
         with (
-            LedgerPipeline(proxied, Publisher.RELAY, rate=RATE).running() as loaded,
+            Workload(proxied, Publisher.RELAY, rate=RATE).running() as loaded,
             direct.start("relay") as other,
         ):
             try:
@@ -114,7 +114,7 @@ def test_delivery_continues_when_one_of_two_relays_is_cut_off_from_kafka(tmp_pat
                 other.kill()
             survive([lambda: None], busy=[loaded], quiet=[])
             assert longest_delay(loaded) < LONGEST_DELAY_SECONDS
-            loaded.succeed("audit")
+            loaded.pipeline.succeed("audit")
 
 
 def test_relay_keeps_delivering_while_one_of_three_brokers_is_frozen(tmp_path: Path) -> None:
@@ -127,14 +127,14 @@ def test_relay_keeps_delivering_while_one_of_three_brokers_is_frozen(tmp_path: P
             partitions = admin.list_topics(timeout=PATIENCE_SECONDS).topics[topic].partitions.values()
             return all(len(partition.isrs) == 3 for partition in partitions)
 
-        with LedgerPipeline(defined, Publisher.RELAY, rate=RATE).running() as loaded:
+        with Workload(defined, Publisher.RELAY, rate=RATE).running() as loaded:
             survive([lambda: None], busy=[loaded], quiet=[])  # until everything has started
             for broker in BROKERS:
                 freeze = partial(interrupt_service, stack, broker, Fault.FREEZE, OUTAGE_SECONDS)
                 survive([freeze], busy=[loaded], quiet=[])
                 assert longest_delay(loaded) < LONGEST_DELAY_SECONDS
                 until(is_in_sync, "all replicas are in sync", pause_seconds=1)
-            loaded.succeed("audit")
+            loaded.pipeline.succeed("audit")
 
 
 def test_topics_blocked_by_a_stopped_broker_do_not_delay_other_topics(tmp_path: Path) -> None:
@@ -144,11 +144,11 @@ def test_topics_blocked_by_a_stopped_broker_do_not_delay_other_topics(tmp_path: 
         kafka = {"defaults": REPLICATED, "aggregates": strict}
         defined = define_pipeline(create_database(stack, "stopped"), tmp_path, kafka=kafka)
         topics.create(defined.site.definition.kafka, [TopicSpec("stopped.relay", 8, 1, {})])
-        loaded = LedgerPipeline(defined, Publisher.RELAY, rate=RATE)
+        loaded = Workload(defined, Publisher.RELAY, rate=RATE)
 
         def send_payments() -> None:
             for key in range(OUTAGE_SECONDS):
-                loaded.succeed("send", "payment", str(key), "Paid", "{}")
+                loaded.pipeline.succeed("send", "payment", str(key), "Paid", "{}")
                 time.sleep(1)
 
         with loaded.running():
@@ -163,7 +163,7 @@ def test_topics_blocked_by_a_stopped_broker_do_not_delay_other_topics(tmp_path: 
 
             stack.start(BROKERS[1])
             until(lambda: not defined.sql("TABLE outbox"), "the payments", pause_seconds=1)
-            loaded.succeed("audit")
+            loaded.pipeline.succeed("audit")
 
 
 def test_relay_init_and_adopt_choose_a_replication_factor_that_fits_the_cluster(

@@ -8,8 +8,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from fixtures.provision import run_outboxctl
 from local_stack import java
+from support.harness import run_outboxctl
 
 ROOT = Path(__file__).parents[2]
 PROGRAM = ROOT / "tests" / "programs" / "strimzi"

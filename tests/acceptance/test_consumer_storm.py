@@ -63,7 +63,7 @@ def test_random_consumer_failures_do_not_lose_duplicate_or_reorder_events(
         f"seed={SEED} protocol={protocol} {ledger} repeated={writer.repeated} "
         f"cuts={cutter.done} accidents={dict(storm.happened)}"
     )
-    assert (ledger.missing, ledger.twice, ledger.wrong, ledger.out_of_order, ledger.dead) == (0, 0, 0, 0, 0)
+    assert (ledger.clean, storm.dead_letters()) == (True, 0), ledger
     # One may have been told to stop before it had begun, or to begin without a broker.
     assert 0 in codes
     assert set(codes) <= {0, -signal.SIGTERM, ExitCode.UNREACHABLE}

@@ -27,7 +27,8 @@ from outbox_connectors.errors import ExitCode
 from outbox_consumers.testing import crash_matrix
 from support import example_services
 from support.commit_cutter import CommitCutter
-from support.consumer_storm import ACCIDENTS, PATIENCE, Ledger, Storm, Writer
+from support.consumer_storm import ACCIDENTS, PATIENCE, Storm, Writer
+from support.ledger import Ledger
 from support.run_length import LONG, SEED, sized
 from support.waiting import PATIENCE_SECONDS
 
@@ -65,15 +66,13 @@ class OrderWriter(Writer):
         return b"OrderPlaced", {"order_id": int(key[1:]), "total": str(n)}
 
 
-def ledger_of(bench: Bench, sent: dict[uuid.UUID, tuple[str, int]]) -> Ledger:
+def faults(bench: Bench, sent: dict[uuid.UUID, tuple[str, int]]) -> tuple[int, ...]:
     ids = {content: event_id for event_id, content in sent.items()}
     effects = [(ids[key, n], key, n) for key, n in bench.query("SELECT key, n FROM effect ORDER BY place")]
-    return Ledger(sent, effects, bench.query("SELECT count(*) FROM inbox_dead_letter")[0][0])
-
-
-def faults(ledger: Ledger) -> tuple[int, ...]:
+    ledger = Ledger.of_effects(sent, effects)
+    [(dead,)] = bench.query("SELECT count(*) FROM inbox_dead_letter")
     print(f"seed={SEED} {ledger}")
-    return ledger.missing, ledger.twice, ledger.out_of_order, ledger.dead
+    return ledger.missing, ledger.duplicated, ledger.out_of_order, dead
 
 
 @pytest.fixture(params=EXAMPLES)
@@ -113,7 +112,7 @@ def test_example_consumer_applies_each_event_once_when_killed_at_any_step(shop: 
         before_each=lambda step: writer.finish(len(writer.sent) + sized(50, 2500)),
     )
     assert all(crash.killed for crash in crashes), crashes
-    assert faults(ledger_of(shop.bench, writer.sent)) == (0, 0, 0, 0)
+    assert faults(shop.bench, writer.sent) == (0, 0, 0, 0)
 
 
 @pytest.mark.soak
@@ -147,6 +146,6 @@ def test_example_service_applies_each_event_once_despite_kills_and_rebalances(
         finally:
             writer.stop()
             storm.destroy()
-    assert faults(ledger_of(shop.bench, writer.sent)) == (0, 0, 0, 0)
+    assert faults(shop.bench, writer.sent) == (0, 0, 0, 0)
     assert set(codes) <= {0, -signal.SIGTERM}
     assert writer.repeated > 0

@@ -19,11 +19,11 @@ import yaml
 from confluent_kafka import Producer
 from psycopg import sql
 
-from fixtures.provision import Pipeline
 from fixtures.stack import Database, Stack
 from support.environment import for_downloads
 from support.example_services import ExampleService
 from support.free_port import free_port
+from support.harness import Pipeline
 from support.pages import ROOT
 from support.waiting import until
 

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
-from fixtures.provision import PROGRAM
 from fixtures.stack import Database, Stack
 from support import pages
 from support.connector_service import connector_service
+from support.harness import PROGRAM
 from support.lost_slot import lose_slot
 from support.reader_terminal import ReaderTerminal
 from support.waiting import until

@@ -23,12 +23,12 @@ import pytest
 from psycopg import sql
 
 from docs_site import command_help
-from fixtures.provision import Answer, Pipeline, Site, overlaid, run_outboxctl, site_document
 from fixtures.stack import Database, Stack
 from outbox_pipeline import outbox
 from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 from outbox_pipeline.servers.postgres import catalog, lsn
+from support.harness import Answer, Pipeline, Site, overlaid, run_outboxctl, site_document
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]

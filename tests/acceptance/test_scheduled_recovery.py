@@ -17,14 +17,14 @@ import pytest
 import yaml
 from psycopg import sql
 
-from fixtures.provision import PROGRAM
 from fixtures.stack import Database, Stack
 from outbox_connectors.errors import ExitCode
-from support.ledger_pipeline import LedgerPipeline, Publisher, define_pipeline
+from support.harness import PROGRAM
 from support.lost_slot import lose_slot
 from support.outages import await_commits
 from support.pages import ROOT
 from support.waiting import until
+from support.workload import Publisher, Workload, define_pipeline
 
 MANIFEST = yaml.safe_load((ROOT / "examples/kubernetes/optional/recover.yaml").read_bytes())
 COMMAND = MANIFEST["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0]["command"]
@@ -39,29 +39,29 @@ def run_job(file: Path) -> int:
         return subprocess.run(COMMAND, env=environ | {"XDG_STATE_HOME": state}, check=False).returncode
 
 
-def read_status(ledger: LedgerPipeline) -> dict[str, Any]:
-    return ledger.pipeline.run("--json", "status", "--wait", "0", "--interval", "0.2").document()
+def read_status(workload: Workload) -> dict[str, Any]:
+    return workload.pipeline.run("--json", "status", "--wait", "0", "--interval", "0.2").document()
 
 
-def read_state(ledger: LedgerPipeline) -> tuple[str, bool]:
+def read_state(workload: Workload) -> tuple[str, bool]:
     """Return the connector's state and whether the slot is lost, directly from the servers."""
-    with ledger.pipeline.client() as client:
-        status = client.status(ledger.pipeline.site.definition.connect.connector)
+    with workload.pipeline.client() as client:
+        status = client.status(workload.pipeline.site.definition.connect.connector)
     assert status is not None
-    slots = ledger.pipeline.sql("SELECT wal_status FROM pg_replication_slots WHERE slot_name = {slot}")
+    slots = workload.pipeline.sql("SELECT wal_status FROM pg_replication_slots WHERE slot_name = {slot}")
     return status.state, slots == [("lost",)]
 
 
-def write_events(ledger: LedgerPipeline) -> None:
-    ledger.start_writing()
-    await_commits([ledger], 20)
-    ledger.stop_writing()
+def write_events(workload: Workload) -> None:
+    workload.writer.start()
+    await_commits([workload], 20)
+    workload.writer.stop()
 
 
-def assert_each_event_took_effect_once(ledger: LedgerPipeline) -> None:
-    write_events(ledger)  # these arrive after any duplicates
-    until(lambda: not ledger.ledger().missing, "the effects of all events")
-    assert ledger.ledger().duplicated == 0
+def assert_each_event_took_effect_once(workload: Workload) -> None:
+    write_events(workload)  # these arrive after any duplicates
+    until(lambda: not workload.ledger().missing, "the effects of all events")
+    assert workload.ledger().duplicated == 0
 
 
 @pytest.fixture
@@ -70,12 +70,12 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def ledger(
+def workload(
     stack: Stack,
     own_roles: Callable[[Stack, str], None],
     new_database: Callable[[Stack], Database],
     file: Path,
-) -> Iterator[LedgerPipeline]:
+) -> Iterator[Workload]:
     """A pipeline that has delivered some events to its consumer. Its definition is in `file`."""
     database = new_database(stack)
     owner = f"{database.name}_owner"
@@ -89,7 +89,7 @@ def ledger(
     admin = stack.conninfo(database.name, user=owner, password=PASSWORD)
     pipeline = define_pipeline(database, file.parent, postgres={"admin": admin})
     file.write_text(json.dumps(pipeline.site.document), "utf-8")
-    with LedgerPipeline(pipeline, Publisher.CONNECTOR, rate=50).running() as running:
+    with Workload(pipeline, Publisher.CONNECTOR, rate=50).running() as running:
         assert_each_event_took_effect_once(running)
         yield running
     pipeline.run("destroy", "--yes", "--data")
@@ -105,49 +105,49 @@ def test_scheduled_recovery_job_fails_if_the_status_command_fails(file: Path) ->
 
 @pytest.mark.timeout(900)
 def test_scheduled_recovery_job_repairs_a_slot_lost_during_a_kafka_outage(
-    stack: Stack, ledger: LedgerPipeline, file: Path
+    stack: Stack, workload: Workload, file: Path
 ) -> None:
     assert run_job(file) == ExitCode.OK
-    assert read_state(ledger) == ("RUNNING", False)
+    assert read_state(workload) == ("RUNNING", False)
 
     stack.stop("kafka")
     try:
-        write_events(ledger)
-        lose_slot(ledger.database, ledger.pipeline.site.definition.postgres.slot)
-        write_events(ledger)
+        write_events(workload)
+        lose_slot(workload.database, workload.pipeline.site.definition.postgres.slot)
+        write_events(workload)
         assert run_job(file) == NOT_RECOVERING
     finally:
         stack.start("kafka")
-    until(lambda: not read_status(ledger)["unreachable"], "all servers respond")
-    assert read_state(ledger) == ("RUNNING", True)
-    assert ledger.ledger().missing
+    until(lambda: not read_status(workload)["unreachable"], "all servers respond")
+    assert read_state(workload) == ("RUNNING", True)
+    assert workload.ledger().missing
 
-    ledger.start_writing()
+    workload.writer.start()
     with ThreadPoolExecutor() as threads:
         assert ExitCode.OK in list(threads.map(run_job, [file, file]))
-    assert read_state(ledger) == ("RUNNING", False)
-    assert_each_event_took_effect_once(ledger)
+    assert read_state(workload) == ("RUNNING", False)
+    assert_each_event_took_effect_once(workload)
 
 
 @pytest.mark.timeout(900)
 def test_scheduled_recovery_does_not_start_a_connector_that_an_operator_stopped(
-    ledger: LedgerPipeline, file: Path
+    workload: Workload, file: Path
 ) -> None:
-    ledger.succeed("connectors", "pause")
-    write_events(ledger)
-    lose_slot(ledger.database, ledger.pipeline.site.definition.postgres.slot)
+    workload.pipeline.succeed("connectors", "pause")
+    write_events(workload)
+    lose_slot(workload.database, workload.pipeline.site.definition.postgres.slot)
     assert run_job(file) == NOT_RECOVERING
-    assert read_state(ledger) == ("PAUSED", True)
+    assert read_state(workload) == ("PAUSED", True)
 
-    ledger.succeed("connectors", "stop")
+    workload.pipeline.succeed("connectors", "stop")
     assert run_job(file) == NOT_RECOVERING
-    assert read_state(ledger) == ("STOPPED", True)
+    assert read_state(workload) == ("STOPPED", True)
 
     killed = [sys.executable, "-m", "programs.recover_killed_at", str(file), "slot advanced"]
     environ = os.environ | {"PYTHONPATH": str(ROOT / "tests")}
     assert subprocess.run(killed, env=environ, check=False).returncode == -signal.SIGKILL
-    assert read_state(ledger) == ("STOPPED", False)
-    assert read_status(ledger)["verdict"] == "offset_behind_slot"
+    assert read_state(workload) == ("STOPPED", False)
+    assert read_status(workload)["verdict"] == "offset_behind_slot"
 
     assert run_job(file) == ExitCode.OK
-    assert_each_event_took_effect_once(ledger)
+    assert_each_event_took_effect_once(workload)

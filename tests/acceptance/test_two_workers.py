@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import Pipeline
 from fixtures.stack import Stack
 from local_stack import java
 from local_stack.instance import load
 from local_stack.layout import Layout
 from support.free_port import free_port
+from support.harness import Pipeline
 from support.run_length import LONG
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fixtures.provision import run_outboxctl
 from page_screenshots.browser import SANDBOX_VARIABLE
+from support.harness import run_outboxctl
 
 ROOT = Path(__file__).parents[2]
 

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_connectors.connector.router_records import RUN_ID, is_same_expansion
 from outbox_connectors.definition import Encoding
 from outbox_pipeline.servers.kafka.topic_reader import Arrival, Reader, read_arrivals
+from support.harness import Pipeline
 from support.run_length import SEED
 from support.waiting import PATIENCE_SECONDS
 

@@ -19,7 +19,6 @@ import psycopg
 import pytest
 
 from fixtures.pipeline_under_watch import Scene, applied
-from fixtures.provision import PROGRAM, Answer, run_outboxctl
 from fixtures.stack import Database, Stack, in_use, run, running_stack, with_newest_servers
 from local_stack.accounts import change_owner, server_account
 from local_stack.instance import load
@@ -35,6 +34,7 @@ from outbox_pipeline.watch.rules.failure_causes import FailureCause, cause_of
 from scenarios.test_older_versions import drop_slot, invalidate_slot
 from support import pages
 from support.free_port import free_port
+from support.harness import PROGRAM, Answer, run_outboxctl
 from support.tutorial_connector import TABLES, TutorialConnector
 from support.waiting import until
 

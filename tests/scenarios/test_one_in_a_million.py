@@ -116,7 +116,7 @@ def test_a_single_lost_event_under_load_is_identified_and_republished(pipeline: 
         assert first in found["cause"]
 
         pipeline.kill("watch")
-        pipeline.start("watch")
+        pipeline.serve("watch")
         await_written(pipeline, EVENTS)
         second, at = lose_one(pipeline), time.monotonic()
         until(lambda: stored(pipeline).missing > 1, "the watch to find the loss")

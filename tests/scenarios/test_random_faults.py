@@ -27,10 +27,11 @@ import pytest
 
 from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline import outbox
-from support.event_ledger import OVERDUE_SECONDS, READING_SECONDS, WAITING_SECONDS, EventLedger
 from support.free_port import free_port
+from support.ledger import Ledger
 from support.pipeline_faults import KINDS, pruned, topic_deleted
 from support.run_length import SEED, sized
+from support.topic_follower import OVERDUE_SECONDS, READING_SECONDS, WAITING_SECONDS, following
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(7200)]
@@ -107,7 +108,7 @@ def watched(scene: Scene) -> Iterator[Answers]:
 
 
 @contextmanager
-def writing(scene: Scene, ledger: EventLedger) -> Iterator[None]:
+def writing(scene: Scene, ledger: Ledger) -> Iterator[None]:
     """Write about 20 events a second through every outage; only commits that were confirmed count."""
     stop = threading.Event()
 
@@ -136,14 +137,14 @@ def writing(scene: Scene, ledger: EventLedger) -> Iterator[None]:
         thread.join(PATIENCE_SECONDS)
 
 
-def await_readers(answers: Answers, ledger: EventLedger) -> None:
+def await_readers(answers: Answers, ledger: Ledger) -> None:
     """Wait until the watch and the ledger have seen every event that is committed now."""
     now = time.time()
     until(lambda: (answers.known.get("compared_until") or 0) > now, "a proof", pause_seconds=0.5)
     until(lambda: not ledger.missing_at(now, 0.0, time.time() - now), "the ledger", pause_seconds=0.5)
 
 
-def drive(scene: Scene, lasting: Lasting, answers: Answers, ledger: EventLedger) -> list[str]:
+def drive(scene: Scene, lasting: Lasting, answers: Answers, ledger: Ledger) -> list[str]:
     """Make faults one after another, each of a random kind for a random time; return their names."""
     chance = random.Random(SEED)
     done: list[str] = []
@@ -181,13 +182,13 @@ def drive(scene: Scene, lasting: Lasting, answers: Answers, ledger: EventLedger)
 
 @pytest.mark.soak
 def test_watch_never_falsely_reports_healthy_or_critical_under_random_faults(scene: Scene) -> None:
-    ledger, lasting = EventLedger(), Lasting()
+    ledger, lasting = Ledger(), Lasting()
     topic = scene.definition.kafka.topic_of("order")
-    with ledger.reading(scene.definition.kafka.client, topic), watched(scene) as answers:
+    with following(ledger, scene.definition.kafka.client, topic), watched(scene) as answers:
         with writing(scene, ledger):
             until(lambda: answers.last["verdict"] == "healthy", "healthy at first")
             done = drive(scene, lasting, answers, ledger)
-        until(lambda: not ledger.missing(), "every event arrives after the last repair")
+        until(lambda: not ledger.missing, "every event arrives after the last repair")
         with suppress(AssertionError):  # asserted below, after seed and counts have been printed
             until(lambda: answers.last["verdict"] in AT_LAST, "healthy at last")
         last = answers.last
@@ -202,7 +203,7 @@ def test_watch_never_falsely_reports_healthy_or_critical_under_random_faults(sce
     assert last["verdict"] in AT_LAST, f"{last['verdict']}: {last['cause']}"
 
 
-def wrongly_healthy(answer: dict[str, Any], ledger: EventLedger) -> bool:
+def wrongly_healthy(answer: dict[str, Any], ledger: Ledger) -> bool:
     """Tell whether an answer says that all is well, although an event that it covers was missing."""
     if answer["verdict"] not in ("healthy", "idle"):
         return False
@@ -210,7 +211,7 @@ def wrongly_healthy(answer: dict[str, Any], ledger: EventLedger) -> bool:
     return bool(ledger.missing_at(answer["at"], uncovered, READING_SECONDS))
 
 
-def wrongly_critical(answer: dict[str, Any], ledger: EventLedger, lasting: Lasting) -> bool:
+def wrongly_critical(answer: dict[str, Any], ledger: Ledger, lasting: Lasting) -> bool:
     """Tell whether an answer is critical with no event missing and nothing in danger."""
     at = answer["at"]
     if answer["severity"] != "critical" or lasting.justifies(answer["verdict"], at):
@@ -218,12 +219,12 @@ def wrongly_critical(answer: dict[str, Any], ledger: EventLedger, lasting: Lasti
     return not ledger.missing_at(at, WAITING_SECONDS)
 
 
-def report(done: list[str], ledger: EventLedger, answers: Answers) -> None:
+def report(done: list[str], ledger: Ledger, answers: Answers) -> None:
     """Print what was driven and what was counted."""
     said: dict[str, int] = {}
     for answer in answers.said:
         key = f"{answer['severity']} {answer['verdict']}"
         said[key] = said.get(key, 0) + 1
     print(f"seed {SEED}: {len(done)} faults of {len(set(done))} kinds: {', '.join(done)}")
-    print(f"{len(ledger.committed)} events committed, {len(ledger.arrived)} arrived")
+    print(f"{ledger.written} events committed, {ledger.delivered} arrived")
     print(f"{len(answers.said)} answers: {json.dumps(said)}")

@@ -21,7 +21,6 @@ from psycopg.conninfo import make_conninfo
 from psycopg.sql import Literal
 
 from fixtures.existing_outbox import ExistingOutbox, tables_connector
-from fixtures.provision import Answer, run_outboxctl
 from fixtures.stack import Stack, _instance, run
 from fixtures.verdicts import MAJORS, QUICK, Acted
 from local_stack.accounts import server_account
@@ -36,6 +35,7 @@ from outbox_pipeline.watch.sources.sample import WatchedNames
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.verdict import Verdict
 from support.free_port import free_port
+from support.harness import Answer, run_outboxctl
 from support.pages import code
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from fixtures.provision import NewSite, Pipeline, run_outboxctl
+from fixtures.provision import NewSite
 from fixtures.stack import Database, OlderStack, Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.adopt.description import server_access
 from outbox_pipeline.connect.client import ConnectClient
-from support.effect_ledger import EFFECT_TABLE, Ledger, Writer, read_effects
+from support.counting_writer import Writer
+from support.harness import Pipeline, run_outboxctl
+from support.ledger import Ledger
 from support.pages import ROOT
 from support.secret_files import from_file
 from support.tutorial_connector import NEW_CUSTOMER, TutorialConnector
 from support.version_matrix import MATRIX, Versions, selected
 from support.waiting import until
+from support.workload import EFFECT_TABLE
 
 pytestmark = [pytest.mark.slow, pytest.mark.matrix]
 REFUSED = [versions for versions in selected() if not versions.provisions]
@@ -99,22 +101,21 @@ def test_relay_and_consumer_survive_a_kill_on_the_oldest_broker(
     monkeypatch.setenv("LEDGER_TOPIC", definition.kafka.topic_of("count"))
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "programs"))
     writer = Writer(database.conninfo, rate=100)
-    writing = threading.Thread(target=writer.run, daemon=True)
 
     def ledger() -> Ledger:
         with database.connect() as conn:
-            return Ledger(frozenset(writer.committed), read_effects(conn))
+            effects = conn.execute("SELECT event_id::text, aggregate_id, n FROM effect ORDER BY seq")
+            return Ledger.of_effects(dict.fromkeys(writer.committed.copy()), effects)
 
-    writing.start()
+    writer.start()
     try:
         with relay_and_consumer(pipeline):
-            until(lambda: len(ledger().effects) > 200, "the first effects")
+            until(lambda: ledger().arrivals > 200, "the first effects")
     finally:
-        writer.stopped.set()
-        writing.join()
+        writer.stop()
     with relay_and_consumer(pipeline):
         until(lambda: not ledger().missing, "an effect of every event")
-    assert (ledger().duplicated, ledger().out_of_order()) == (0, [])
+    assert (ledger().duplicated, ledger().out_of_order) == (0, 0)
 
 
 @contextmanager

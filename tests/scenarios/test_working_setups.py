@@ -19,11 +19,11 @@ import pytest
 from psycopg import sql
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox, StockSetup
-from fixtures.provision import PROGRAM
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.adopt import description
 from support.free_port import free_port
+from support.harness import PROGRAM
 from support.pages import ROOT
 from support.served_watch import served_watch
 from support.waiting import until

@@ -23,11 +23,10 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaExcepti
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
-from support.crash_pipelines import DEFINITION
 from support.erasing import on_purpose
 from support.free_port import free_port
 from support.long_running_ledger import HEALTHY, LongRunningLedger
-from support.operated_pipeline import STEADY_SECONDS, Mode, OperatedPipeline
+from support.operated_pipeline import FILE, STEADY_SECONDS, Mode, OperatedPipeline
 from support.run_length import LONG
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -54,7 +53,7 @@ class AgingPipeline(OperatedPipeline):
     def set_up(self) -> None:
         with psycopg.connect(self.stack.conninfo(), autocommit=True) as conn:
             conn.execute(f"CREATE DATABASE {self.name}".encode())
-        self.file.write_text(DEFINITION.format(name=self.name, database=self.name, **self.stack.environ))
+        self.keep_file(FILE)
         config = {"retention.ms": str(self.retention_seconds * 1000), "segment.ms": "5000"}
         self.edit(
             postgres={"admin": self.database.conninfo},
@@ -185,7 +184,7 @@ class AgingPipeline(OperatedPipeline):
     # -- the watch
 
     def start_watch(self) -> None:
-        self.start(f"watch --no-history --serve :{self._port} --maintenance-every 5s >> watch.log 2>&1")
+        self.serve("watch", "--no-history", "--serve", f":{self._port}", "--maintenance-every", "5s")
 
     def stop_watch(self) -> None:
         self.kill("watch")

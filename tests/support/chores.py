@@ -7,10 +7,10 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_pipeline import outbox
 from outbox_pipeline.servers.kafka.topic_reader import arrival
+from support.harness import Pipeline
 from support.waiting import PATIENCE_SECONDS, until
 
 

@@ -33,6 +33,7 @@ from fixtures.consumer import Bench
 from outbox_connectors.errors import ExitCode
 from support.commit_cutter import CommitCutter
 from support.kafka_admin import administrator
+from support.ledger import Ledger
 from support.waiting import until, until_count
 
 PATIENCE = 300.0
@@ -122,43 +123,6 @@ class Writer:
             else:
                 self._producer.poll(0)
                 return
-
-
-@dataclass(frozen=True, slots=True)
-class Ledger:
-    """What was sent against what was done, by ids."""
-
-    sent: dict[uuid.UUID, tuple[str, int]]
-    effects: Sequence[tuple[uuid.UUID, str, int]]
-    dead: int
-
-    @property
-    def missing(self) -> int:
-        return len(self.sent.keys() - {event_id for event_id, _, _ in self.effects})
-
-    @property
-    def twice(self) -> int:
-        return len(self.effects) - len({event_id for event_id, _, _ in self.effects})
-
-    @property
-    def wrong(self) -> int:
-        """Effects of events that nobody sent, or with another event's content."""
-        return sum(self.sent.get(event_id) != (key, n) for event_id, key, n in self.effects)
-
-    @property
-    def out_of_order(self) -> int:
-        last: dict[str, int] = {}
-        late = 0
-        for _, key, n in self.effects:
-            late += n <= last.get(key, -1)
-            last[key] = n
-        return late
-
-    def __str__(self) -> str:
-        return (
-            f"sent={len(self.sent)} applied={len(self.effects)} missing={self.missing} twice={self.twice} "
-            f"wrong={self.wrong} out_of_order={self.out_of_order} dead={self.dead}"
-        )
 
 
 @dataclass(slots=True)
@@ -277,8 +241,10 @@ class Storm:
 
     def ledger(self, sent: dict[uuid.UUID, tuple[str, int]]) -> Ledger:
         effects = self.bench.query("SELECT event_id, key, n FROM effect ORDER BY place")
-        dead = self.bench.query("SELECT count(*) FROM inbox_dead_letter")[0][0]
-        return Ledger(sent, [(row[0], row[1], row[2]) for row in effects], dead)
+        return Ledger.of_effects(sent, effects)
+
+    def dead_letters(self) -> int:
+        return self.bench.query("SELECT count(*) FROM inbox_dead_letter")[0][0]
 
     def applied(self) -> int:
         """Count the effects; -1 while the database cannot say."""

@@ -1,87 +1,68 @@
-"""A writer of numbered events, and their comparison with the effects of programs/ledger_consumer.py."""
+"""A writer of numbered events, whose effects programs/ledger_consumer.py records."""
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import time
-from dataclasses import dataclass, field
-from typing import Final
 
 import psycopg
 
 from outbox_pipeline import outbox
+from support.waiting import PATIENCE_SECONDS, until
 
 AGGREGATES = 50
-EFFECT_TABLE: Final = (
-    "CREATE TABLE effect (seq bigint GENERATED ALWAYS AS IDENTITY, event_id uuid NOT NULL,"
-    " aggregate_id text NOT NULL, n int NOT NULL, applied_at timestamptz DEFAULT clock_timestamp())"
-)
 
 
-@dataclass(slots=True)
 class Writer:
-    """Commits `rate` events a second, whatever happens to the server, until told to stop."""
+    """Commits `rate` events a second, whatever happens to the server, until it is stopped."""
 
-    dsn: str
-    rate: int
-    committed: dict[str, float] = field(default_factory=dict)  # event id -> epoch seconds
-    stopped: threading.Event = field(default_factory=threading.Event)
-    attempts: int = 0
+    def __init__(self, dsn: str, rate: int, aggregate_type: str = "count", per_transaction: int = 1) -> None:
+        self.dsn, self.rate, self.aggregate_type = dsn, rate, aggregate_type
+        self.committed: dict[str, float] = {}  # event id -> epoch seconds
+        self.attempts = 0
+        self.outages = 0  # the sessions that it has lost, or could not open
+        self.stopped = threading.Event()
+        self._per_transaction = per_transaction
+        self._thread: threading.Thread | None = None
 
-    def run(self) -> None:
+    def start(self) -> None:
+        self.stop()
+        self.stopped.clear()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        self.stopped.set()
+        if self._thread is not None:
+            self._thread.join(PATIENCE_SECONDS)
+
+    def await_more(self, count: int = 20) -> None:
+        """Wait until so many events more are committed."""
+        goal = len(self.committed) + count
+        until(lambda: len(self.committed) >= goal, "the writer goes on")
+
+    def _run(self) -> None:
         while not self.stopped.is_set():
-            with (
-                contextlib.suppress(psycopg.OperationalError),
-                psycopg.connect(self.dsn, connect_timeout=3) as conn,
-            ):
-                self._write(conn)
+            try:
+                with psycopg.connect(self.dsn, connect_timeout=3) as conn:
+                    self._write(conn)
+            except psycopg.OperationalError:
+                self.outages += 1
             self.stopped.wait(0.2)
 
     def _write(self, conn: psycopg.Connection) -> None:
         started, first = time.monotonic(), self.attempts
         while not self.stopped.is_set():
-            self.attempts += 1
             with conn.transaction():
-                event_id = outbox.add(
-                    conn,
-                    aggregate_type="count",
-                    aggregate_id=f"c{self.attempts % AGGREGATES}",
-                    event_type="Counted",
-                    payload={"n": self.attempts},
-                )
-            self.committed[str(event_id)] = time.time()
-            ahead = (self.attempts - first) / self.rate - (time.monotonic() - started)
-            if ahead > 0:
-                self.stopped.wait(ahead)
+                ids = outbox.add_many(conn, [self._next_event() for _ in range(self._per_transaction)])
+            self.committed |= dict.fromkeys(map(str, ids), time.time())
+            self.stopped.wait(max(0.0, (self.attempts - first) / self.rate - (time.monotonic() - started)))
 
-
-@dataclass(frozen=True, slots=True)
-class Ledger:
-    """The ids in the two tables at the two ends of the pipeline."""
-
-    written: frozenset[str]
-    effects: tuple[tuple[str, str, int], ...]
-
-    @property
-    def missing(self) -> set[str]:
-        return set(self.written) - {event_id for event_id, _, _ in self.effects}
-
-    @property
-    def duplicated(self) -> int:
-        return len(self.effects) - len({event_id for event_id, _, _ in self.effects})
-
-    def out_of_order(self) -> list[str]:
-        last: dict[str, int] = {}
-        late = []
-        for event_id, aggregate, n in self.effects:
-            if n <= last.get(aggregate, 0):
-                late.append(event_id)
-            last[aggregate] = n
-        return late
-
-
-def read_effects(conn: psycopg.Connection) -> tuple[tuple[str, str, int], ...]:
-    """Read the effects in the order in which they were applied."""
-    rows = conn.execute("SELECT event_id::text, aggregate_id, n FROM effect ORDER BY seq")
-    return tuple((row[0], row[1], row[2]) for row in rows)
+    def _next_event(self) -> outbox.OutboxEvent:
+        self.attempts += 1
+        return outbox.event(
+            aggregate_type=self.aggregate_type,
+            aggregate_id=f"k{self.attempts % AGGREGATES}",
+            event_type="Counted",
+            payload={"n": self.attempts},
+        )

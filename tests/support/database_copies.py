@@ -16,10 +16,10 @@ import psycopg
 from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from fixtures.provision import Pipeline, Site, overlaid
 from fixtures.stack import Database, Stack, _drop, _instance
 from local_stack.accounts import server_account
 from support.free_port import free_port
+from support.harness import Pipeline, Site, overlaid
 from support.waiting import PATIENCE_SECONDS, until
 
 

@@ -66,7 +66,7 @@ def nobody_has_pruned(p: OperatedPipeline, follow: Follow) -> None:
         p.kill("relay")  # and keep the next one from pruning, as missing privileges would
         holder = p.afterwards.enter_context(p.database.connect())
         holder.execute("SELECT pg_advisory_lock(hashtext('outbox-relay public.outbox maintenance'), 0)")
-        p.start("relay")
+        p.serve("relay")
         p.sql("UPDATE {table}_history SET relayed_at = relayed_at - interval '12 days'")
     else:
         p.sql("UPDATE {table} SET occurred_at = occurred_at - interval '12 days'")
@@ -95,7 +95,7 @@ def broker_forgets_two_transactions(p: OperatedPipeline, follow: Follow) -> None
         ids = p.write()
         taken = on_purpose("DELETE FROM {table} WHERE id = ANY (%s::uuid[])")
         p.sql(f"WITH taken AS ({taken} RETURNING *) INSERT INTO {{table}}_history TABLE taken", ids)
-        p.start("relay")
+        p.serve("relay")
     else:
         publications = [shard.postgres.publication for shard in p.definition.shards]
         for publication in publications:

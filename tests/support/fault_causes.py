@@ -26,22 +26,22 @@ TESTS = Path(__file__).parents[1]
 
 def stop_connector(p: OperatedPipeline) -> None:
     """Stop it after it has stored an offset, and write events that it has not seen."""
-    until(lambda: p.client.offsets(p.connector), "a stored offset")
-    p.client.stop(p.connector)
+    until(lambda: p.connect.offsets(p.connector), "a stored offset")
+    p.connect.stop(p.connector)
     until(lambda: not p.sql("SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND active"))
     p.write()
 
 
 def delete_connector(p: OperatedPipeline) -> None:
     """Delete it. An adopted connector takes its password along, so the operator writes a reference to it."""
-    p.client.delete(p.connector)
+    p.connect.delete(p.connector)
     if p.mode is Mode.ADOPTED:
         preserve = yaml.safe_load(p.file.read_text())["connect"]["preserve"]
         p.edit(connect={"preserve": {**preserve, "database.password": "${env:OUTBOX_CDC_PASSWORD}"}})
 
 
 def reconfigure(p: OperatedPipeline, changes: dict[str, str]) -> None:
-    p.client.put_config(p.connector, {**(p.client.config(p.connector) or {}), **changes})
+    p.connect.put_config(p.connector, {**(p.connect.config(p.connector) or {}), **changes})
 
 
 def end_replication(p: OperatedPipeline) -> None:
@@ -116,7 +116,7 @@ def read_slot(p: OperatedPipeline, user: str, application: str) -> Callable[[], 
     client = ReplicationClient(conninfo, names.slot, names.publication, Manner.NEVER_CONFIRMS, application)
     reading = p.afterwards.enter_context(ExitStack())
     reading.callback(client.close)
-    p.client.resume(p.connector)
+    p.connect.resume(p.connector)
     return reading.close
 
 

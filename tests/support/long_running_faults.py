@@ -90,8 +90,8 @@ def slot_lost(p: AgingPipeline) -> None:
 @harmful
 def offset_beyond_the_log(p: AgingPipeline) -> None:
     fault_causes.stop_connector(p)
-    p.client.set_offset(p.connector, fault_causes.wal_end(p) + 2**32)
-    p.client.resume(p.connector)
+    p.connect.set_offset(p.connector, fault_causes.wal_end(p) + 2**32)
+    p.connect.resume(p.connector)
 
 
 @harmful

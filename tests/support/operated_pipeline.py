@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import secrets
 import shlex
-import signal
-import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, chdir, closing, contextmanager, suppress
 from dataclasses import replace
 from enum import StrEnum
@@ -25,10 +23,8 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartiti
 from psycopg import sql
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
-from fixtures.provision import Answer, overlaid, run_outboxctl
 from fixtures.stack import Database, Stack, _drop, run
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_file.loading import load
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.adopt.description import server_access
 from outbox_pipeline.cli import status as status_command
@@ -38,6 +34,7 @@ from outbox_pipeline.watch.run import one_shot
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
 from support import past_retention
 from support.crash_pipelines import DEFINITION
+from support.harness import Answer, Pipeline, Site
 from support.kafka_tools import kafka_tools
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -48,6 +45,7 @@ STEADY_SECONDS = 5.0  # an operator acts on a further verdict only if it stays f
 # These commands change nothing, and their exit code says what they found.
 LOOKS = ("connectors status", "doctor", "plan", "audit")
 FOUND = (ExitCode.DIFFERENT, ExitCode.WARNING, ExitCode.CRITICAL, ExitCode.UNREACHABLE)
+FILE = "my shop.yaml"  # not the default, and in need of quotes
 SERVICES = ("relay", "watch", "watch --heartbeat-only")
 
 
@@ -60,29 +58,37 @@ class Mode(StrEnum):
     ADOPTED = "adopted"
 
 
-class OperatedPipeline:
+class OperatedPipeline(Pipeline):
     """A pipeline in a database of its own. `written` holds the id of every committed event."""
 
     def __init__(self, stack: Stack, folder: Path, mode: Mode) -> None:
-        self.stack, self.folder, self.mode = stack, folder, mode
-        self.name = f"s{secrets.token_hex(4)}"
-        self.database = Database(self.name, stack.conninfo(self.name), stack)
-        self.file = folder / "my shop.yaml"  # not the default, and in need of quotes
-        self.client = ConnectClient(server_access(stack.connect_url, stack.kafka, None).connect)
+        self.name, self.mode = f"s{secrets.token_hex(4)}", mode
+        document = yaml.safe_load(DEFINITION.format(name=self.name, database=self.name, **stack.environ))
+        super().__init__(Site(Database(self.name, stack.conninfo(self.name), stack), document), folder)
+        self.file = folder / FILE
+        self.connect = ConnectClient(server_access(stack.connect_url, stack.kafka, None).connect)
         self.table = "outboxevent" if mode is Mode.ADOPTED else "outbox"  # where the application writes
         self.topic = f"{self.name}.event.order"
         self.written: list[str] = []
         self.writing = threading.Event()
         self.thresholds = UNHURRIED
         self.afterwards = ExitStack()  # what a case leaves to be undone
-        self.services: dict[subprocess.Popen[bytes], str] = {}
         self._pasted: list[list[str]] = []
-        # No variable leads to the server or to the definition: the commands must name them.
-        self._environ = {
+        self.variables = {
             "PATH": f"{folder / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": str(folder),
             **{key: stack.environ[key] for key in ("PGPASSWORD", "OUTBOX_CDC_PASSWORD")},
         }
+
+    def environ(self) -> dict[str, str]:
+        """No variable leads to the server or to the definition: the commands must name them."""
+        return self.variables
+
+    def options(self) -> list[str]:
+        return ["-f", FILE]
+
+    def secrets(self) -> tuple[str, ...]:
+        return (self.variables["PGPASSWORD"],)
 
     # -- setting up and taking down
 
@@ -94,7 +100,7 @@ class OperatedPipeline:
         if self.mode is Mode.ADOPTED:
             self._adopt()
         else:
-            self.file.write_text(DEFINITION.format(name=self.name, database=self.name, **self.stack.environ))
+            self.keep_file(FILE)
             self.edit(connect={"config": {"poll.interval.ms": 50}})
         shards = 2 if self.mode is Mode.SHARDS else 1
         self.edit(
@@ -103,21 +109,21 @@ class OperatedPipeline:
         if self.mode is Mode.RELAY:
             self.run("relay", "--init", "--stripes", "4")
             past_retention.age(self.definition, self.database.conninfo)
-            self.start("relay")
+            self.serve("relay")
             # Until its first worker has started, the outbox has no publisher.
             until(lambda: self.status()["publisher"] == "relay", "the relay publishes", pause_seconds=0.5)
         else:
             self.run("apply")
             if self.mode is not Mode.ADOPTED:
                 past_retention.age(self.definition, self.database.conninfo)
-            self.start("watch --heartbeat-only")
+            self.serve("watch", "--heartbeat-only")
         if self.mode is Mode.ADOPTED:
             until(lambda: self.status()["reconciliation"]["kept_since"], "the new trigger counts")
 
     def _adopt(self) -> None:
         with Reader(server_access(self.stack.connect_url, self.stack.kafka, None).kafka) as reader:
-            existing = ExistingOutbox(self.name, self.database, self.client, reader)
-            user, password = f"{self.name}_cdc", self._environ["OUTBOX_CDC_PASSWORD"]
+            existing = ExistingOutbox(self.name, self.database, self.connect, reader)
+            user, password = f"{self.name}_cdc", self.variables["OUTBOX_CDC_PASSWORD"]
             with self.database.connect() as conn:
                 conn.execute(
                     sql.SQL("CREATE USER {} SUPERUSER PASSWORD {}").format(sql.Identifier(user), password)
@@ -131,19 +137,15 @@ class OperatedPipeline:
 
     def close(self) -> None:
         """Start the servers that a case has left stopped, and remove the pipeline."""
-        self.kill(*SERVICES)
+        self.kill()
         run(self.stack.name, "up")
-        with self.client:
-            for name in self.client.names():
+        with self.connect:
+            for name in self.connect.names():
                 if name.startswith(self.name):
-                    self.client.delete(name)
+                    self.connect.delete(name)
         _drop(self.stack, self.name)
         with psycopg.connect(self.stack.conninfo(), autocommit=True) as conn:
             conn.execute(sql.SQL("DROP ROLE IF EXISTS {}").format(sql.Identifier(f"{self.name}_cdc")))
-
-    @property
-    def definition(self) -> Definition:
-        return load(self.file, self._environ)
 
     @property
     def shard(self) -> Definition:
@@ -154,17 +156,12 @@ class OperatedPipeline:
     def connector(self) -> str:
         return self.shard.connect.connector
 
-    def edit(self, **sections: Mapping[str, Any]) -> None:
-        """Change the definition file."""
-        self.file.write_text(yaml.safe_dump(overlaid(yaml.safe_load(self.file.read_text()), sections)))
-
     def sql(self, text: str, *values: object) -> list[Any]:
         """Run a statement as the superuser; `{table}`, `{slot}` and `{publication}` are filled in."""
         names = self.shard.postgres
-        statement = text.format(table=self.table, slot=names.slot, publication=names.publication)
-        with self.database.connect() as conn:
-            cursor = conn.execute(statement.encode(), values or None)
-            return cursor.fetchall() if cursor.description is not None else []
+        return self.execute(
+            text.format(table=self.table, slot=names.slot, publication=names.publication), *values
+        )
 
     def create_slot_of_test_decoding(self) -> None:
         """Create the slot with that plug-in, although the stack of `make soak` allows only pgoutput."""
@@ -244,11 +241,11 @@ class OperatedPipeline:
         """Run `outboxctl` in this process, with the thresholds of the case."""
         with (
             chdir(self.folder),
-            mock.patch.dict(os.environ, self._environ),
+            mock.patch.dict(os.environ, self.variables),
             mock.patch.object(status_command, "thresholds_of", return_value=self.thresholds),
             mock.patch.object(one_shot, "SILENCE_SECONDS", SAMPLE_SECONDS),
         ):
-            done = run_outboxctl(["-f", self.file.name, *arguments], (self._environ["PGPASSWORD"],))
+            done = super().run(*arguments)
         assert exits in (None, done.code), done.err + done.out
         return done
 
@@ -292,7 +289,7 @@ class OperatedPipeline:
 
     def exporting(self, **variables: str) -> AbstractContextManager[object]:
         """Set variables in the operator's shell while the block runs."""
-        return mock.patch.dict(self._environ, variables)
+        return mock.patch.dict(self.variables, variables)
 
     def paste(self, commands: list[str], also_exits: tuple[int, ...] = ()) -> str:
         """Paste commands into a shell, and return their output. None may fail or be refused."""
@@ -303,41 +300,15 @@ class OperatedPipeline:
             assert "#" not in words
             print(time.strftime("%X"), "$", command)
             if (what := " ".join(words[3:])) in SERVICES:
-                self._spawn(command, what)
+                self.spawn(what, ["bash", "-c", f"exec {command}"])
                 continue
-            done = subprocess.run(
-                ["bash", "-c", command],
-                cwd=self.folder,
-                env=self._environ,
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                text=True,
-                check=False,
-                timeout=PATIENCE_SECONDS,
-            )
+            done = self.shell(command)
             allowed = [0, *also_exits, *(FOUND if what in LOOKS else ())]
             if "was deleted or replaced" in done.stdout + done.stderr:
                 allowed.append(ExitCode.WARNING)  # no recovery brings back the events of pruned rows
             assert done.returncode in allowed, done.stdout + done.stderr
             shown += done.stdout + done.stderr
         return shown
-
-    def start(self, service: str) -> None:
-        """Start a long-running command of outboxctl."""
-        self._spawn(f"outboxctl -f {shlex.quote(self.file.name)} {service}", service.split()[0])
-
-    def _spawn(self, command: str, service: str) -> None:
-        shell = ["bash", "-c", f"exec {command}"]
-        process = subprocess.Popen(shell, cwd=self.folder, env=self._environ, start_new_session=True)
-        self.services[process] = service
-
-    def kill(self, *services: str) -> None:
-        """Kill the long-running commands of these names, with their workers."""
-        for process in [process for process, service in self.services.items() if service in services]:
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-            del self.services[process]
 
     def follow_until_ok(self, during: Callable[[], object] = lambda: None) -> None:
         """Paste each further step once, until `status` has nothing to report twice in a row."""

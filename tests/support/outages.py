@@ -15,8 +15,8 @@ from fixtures.stack import Stack
 from local_stack.instance import load
 from local_stack.layout import Layout
 from local_stack.processes import descendants, recorded
-from support.ledger_pipeline import LedgerPipeline
-from support.waiting import PATIENCE_SECONDS, until
+from support.waiting import until
+from support.workload import Workload
 
 EVENTS_BEFORE = 30
 EVENTS_AFTERWARDS = 60  # more than the writer has aggregates
@@ -43,18 +43,19 @@ def interrupt_service(stack: Stack, service: str, fault: Fault, seconds: float) 
     stack.start(service)
 
 
-def interrupt_relay(pipeline: LedgerPipeline, fault: Fault, seconds: float) -> None:
+def interrupt_relay(workload: Workload, fault: Fault, seconds: float) -> None:
     """Take a relay away for `seconds`."""
-    relay = pipeline.relay
+    pipeline = workload.pipeline
+    relay = pipeline.process_of("relay")
     if fault is Fault.FREEZE:
         with _frozen(relay.pid):
             time.sleep(seconds)
         return
 
-    relay.terminate() if fault is Fault.RESTART else os.killpg(relay.pid, signal.SIGKILL)
-    assert relay.wait(PATIENCE_SECONDS) == (0 if fault is Fault.RESTART else -signal.SIGKILL)
+    pipeline.stop("relay") if fault is Fault.RESTART else pipeline.kill("relay")
+    assert relay.returncode == (0 if fault is Fault.RESTART else -signal.SIGKILL)
     time.sleep(seconds)
-    pipeline.start_relay()
+    pipeline.serve("relay")
 
 
 @contextmanager
@@ -77,8 +78,8 @@ def _frozen(parent: int) -> Iterator[None]:
 def survive(
     outages: Sequence[Callable[[], object]],
     *,
-    busy: Sequence[LedgerPipeline],
-    quiet: Sequence[LedgerPipeline],
+    busy: Sequence[Workload],
+    quiet: Sequence[Workload],
 ) -> None:
     """Cause the outages at the same time and under load, then wait until every event has taken effect.
 
@@ -87,7 +88,7 @@ def survive(
     """
     pipelines = (*busy, *quiet)
     for pipeline in pipelines:
-        pipeline.start_writing()
+        pipeline.writer.start()
     await_commits(pipelines, EVENTS_BEFORE)
 
     for pipeline in quiet:
@@ -98,12 +99,12 @@ def survive(
 
     await_commits(busy, EVENTS_AFTERWARDS)
     for pipeline in pipelines:
-        pipeline.stop_writing()
+        pipeline.writer.stop()
     for pipeline in pipelines:
         pipeline.await_effects()
 
 
-def await_commits(pipelines: Sequence[LedgerPipeline], count: int) -> None:
+def await_commits(pipelines: Sequence[Workload], count: int) -> None:
     """Wait until each writer has committed `count` more events."""
     goals = [(pipeline.writer.committed, len(pipeline.writer.committed) + count) for pipeline in pipelines]
     until(lambda: all(len(committed) >= goal for committed, goal in goals), f"{count} commits of each writer")

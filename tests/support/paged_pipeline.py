@@ -16,7 +16,6 @@ from typing import Any
 import requests
 from confluent_kafka import Consumer, KafkaException
 
-from fixtures.provision import PROGRAM, overlaid, site_document
 from fixtures.stack import Database
 from local_stack import java
 from local_stack.instance import load
@@ -25,6 +24,7 @@ from local_stack.programs import ensure_kafka
 from outbox_pipeline.adopt.description import server_access
 from outbox_pipeline.connect.client import ConnectClient
 from support.free_port import free_port
+from support.harness import Answer, Pipeline, Site, overlaid, site_document
 from support.waiting import PATIENCE_SECONDS, until
 
 SCRAPE_SECONDS = 15
@@ -36,41 +36,44 @@ FROM generate_series(1, %s) AS n
 """
 
 
-class PagedPipeline:
+class PagedPipeline(Pipeline):
     """A pipeline in a database of its own. Its processes and threads run until `close` is called."""
 
     def __init__(self, name: str, database: Database, folder: Path) -> None:
-        self.name, self.database, self.folder, self.stack = name, database, folder, database.server
-        self.client = ConnectClient(server_access(self.stack.connect_url, self.stack.kafka, None).connect)
+        document = site_document(name, database, database.server.environ["OUTBOX_CDC_PASSWORD"])
+        changes = {"outbox": {"writers": []}, "connect": {"config": {"poll.interval.ms": 200}}}
+        super().__init__(Site(database, overlaid(document, changes)), folder)
+        self.name = name
+        self.connect = ConnectClient(server_access(self.stack.connect_url, self.stack.kafka, None).connect)
         self.config: dict[str, str] = {}  # of a connector of ordinary tables
-        self._options = ["-f", str(folder / "outbox.yaml")]
         self._ports = {"watch": free_port(), "relay": free_port(), "prometheus": free_port()}
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._stopped = threading.Event()
         self._threads: list[threading.Thread] = []
         folder.mkdir()
+        self.keep_file("outbox.yaml")
 
     def close(self) -> None:
         self._stopped.set()
         for thread in self._threads:
             thread.join()
-        for service in list(self._processes):
-            self.kill(service)
-        with self.client:
-            if self.name in self.client.names():
-                self.client.delete(self.name)
+        self.kill()
+        with self.connect:
+            if self.name in self.connect.names():
+                self.connect.delete(self.name)
 
-    def define(self, **sections: Mapping[str, Any]) -> None:
-        document = site_document(self.name, self.database, self.stack.environ["OUTBOX_CDC_PASSWORD"])
-        sections = overlaid(
-            {"outbox": {"writers": []}, "connect": {"config": {"poll.interval.ms": 200}}}, sections
+    def options(self) -> list[str]:
+        return (
+            ["--url", self.stack.connect_url, "--connector", self.name] if self.config else super().options()
         )
-        (self.folder / "outbox.yaml").write_text(json.dumps(overlaid(document, sections)))
+
+    def environ(self) -> dict[str, str]:
+        """Each process has no files from any earlier one, as in a new container."""
+        return {**os.environ, **self.stack.environ, "XDG_STATE_HOME": tempfile.mkdtemp(dir=self.folder)}
 
     def register(self, rows: int, config: Mapping[str, str]) -> None:
         """Register a connector without heartbeats for an ordinary table with this many rows."""
         environ = self.stack.environ
-        self.sql("CREATE TABLE orders (id serial PRIMARY KEY, note text DEFAULT md5(random()::text))")
+        self.execute("CREATE TABLE orders (id serial PRIMARY KEY, note text DEFAULT md5(random()::text))")
         self.write_orders(rows)
         self.config = {
             "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
@@ -87,19 +90,13 @@ class PagedPipeline:
             "topic.creation.default.replication.factor": "1",
             **config,
         }
-        self.client.put_config(self.name, self.config)
-        self._options = ["--url", self.stack.connect_url, "--connector", self.name]
-
-    def sql(self, text: str, *values: object) -> list[Any]:
-        with self.database.connect() as conn:
-            cursor = conn.execute(text.encode(), values or None)
-            return cursor.fetchall() if cursor.description is not None else []
+        self.connect.put_config(self.name, self.config)
 
     def write(self, events: int = 1, age: str = "0s") -> None:
-        self.sql(_INSERT_EVENTS, age, events)
+        self.execute(_INSERT_EVENTS, age, events)
 
     def write_orders(self, rows: int = 1) -> None:
-        self.sql("INSERT INTO orders SELECT FROM generate_series(1, %s)", rows)
+        self.execute("INSERT INTO orders SELECT FROM generate_series(1, %s)", rows)
 
     def throttle(self, client_id: str, bytes_per_second: int) -> None:
         """Give a producer a quota, so that a backlog takes long without using the CPU."""
@@ -111,27 +108,22 @@ class PagedPipeline:
             [*tool, "--bootstrap-server", self.stack.kafka, *entity, *change], check=True, capture_output=True
         )
 
-    def run(self, *arguments: str) -> str:
-        command = [str(PROGRAM), *self._options, *arguments]
-        done = subprocess.run(command, env=self._environ(), capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+    def run(self, *arguments: str) -> Answer:
+        """Run a command in a process of its own, with the variables of the stack."""
+        with self.start(*arguments) as process:
+            out, err = process.communicate()
+        return Answer(process.returncode, out, err)
 
-    def start(self, service: str, *arguments: str) -> None:
-        """Start the watch or the relay. It has no files from any earlier process, as in a new container."""
+    def serve(self, service: str, *arguments: str) -> None:
+        """Start the watch or the relay, with the port that Prometheus scrapes."""
         address = f"127.0.0.1:{self._ports[service]}"
-        serve = ["--interval", "5", "--serve", address] if service == "watch" else ["--listen", address]
-        self._spawn(service, [str(PROGRAM), *self._options, service, *serve, *arguments])
-
-    def kill(self, service: str, *, gracefully: bool = False) -> None:
-        process = self._processes.pop(service)
-        process.terminate() if gracefully else process.kill()
-        process.wait(PATIENCE_SECONDS)
+        port = ["--interval", "5", "--serve", address] if service == "watch" else ["--listen", address]
+        super().serve(service, *port, *arguments)
 
     def restart(self, service: str, *, gracefully: bool = False) -> None:
-        self.kill(service, gracefully=gracefully)
+        self.stop(service) if gracefully else self.kill(service)
         self._stopped.wait(5)
-        self.start(service)
+        self.serve(service)
 
     def repeat(self, action: Callable[[], object], seconds: float) -> None:
         """Do something every so many seconds, in a thread."""
@@ -160,7 +152,7 @@ class PagedPipeline:
 
     def start_prometheus(self) -> None:
         """Start Prometheus, and wait until it has scraped the watch or the relay."""
-        (self.folder / "rules.yml").write_text(self.run("alerts"))
+        (self.folder / "rules.yml").write_text(self.succeed("alerts").out)
         targets = [f"127.0.0.1:{self._ports[service]}" for service in ("watch", "relay")]
         config = {
             "global": {"scrape_interval": f"{SCRAPE_SECONDS}s", "evaluation_interval": f"{SCRAPE_SECONDS}s"},
@@ -169,7 +161,7 @@ class PagedPipeline:
         }
         (self.folder / "prometheus.yml").write_text(json.dumps(config))
         address = f"--web.listen-address=127.0.0.1:{self._ports['prometheus']}"
-        self._spawn(
+        self.spawn(
             "prometheus", ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", address]
         )
         until(lambda: self.query("outbox_finding"), "the first scrape", pause_seconds=1)
@@ -190,17 +182,3 @@ class PagedPipeline:
             name = " ".join(labels[label] for label in ("alertname", "key", "group") if label in labels)
             found[name] = float(series["values"][0][0])
         return found
-
-    def _spawn(self, service: str, command: list[str]) -> None:
-        with (self.folder / f"{service}.log").open("ab") as log:
-            self._processes[service] = subprocess.Popen(
-                command,
-                cwd=self.folder,
-                env=self._environ(),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
-
-    def _environ(self) -> dict[str, str]:
-        return {**os.environ, **self.stack.environ, "XDG_STATE_HOME": tempfile.mkdtemp(dir=self.folder)}

@@ -138,14 +138,14 @@ def slot_created_again(p: OperatedPipeline, follow: Follow) -> None:
 @case("history_diverged", CAPTURED)
 def offset_beyond_the_wal(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
-    p.client.set_offset(p.connector, wal_end(p) + 1024 * MIB)
+    p.connect.set_offset(p.connector, wal_end(p) + 1024 * MIB)
     follow()
 
 
 @case("history_diverged", CAPTURED)
 def wal_passes_such_an_offset(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
-    p.client.set_offset(p.connector, offset := wal_end(p) + 8 * MIB)
+    p.connect.set_offset(p.connector, offset := wal_end(p) + 8 * MIB)
     p.await_verdict("history_diverged")
     while wal_end(p) <= offset:
         next_segment(p)
@@ -202,7 +202,7 @@ def table_renamed(p: OperatedPipeline, follow: Follow) -> None:
 
 @case("database_problem", CAPTURED, person="agrees that the connector's role may replicate")
 def replication_revoked(p: OperatedPipeline, follow: Follow) -> None:
-    role = (p.client.config(p.connector) or {})["database.user"]
+    role = (p.connect.config(p.connector) or {})["database.user"]
     p.sql(f"ALTER ROLE {role} NOSUPERUSER NOREPLICATION")
     with p.exporting(CONNECTOR_ROLE=role):
         follow()
@@ -221,7 +221,7 @@ def stopped(p: OperatedPipeline, follow: Follow) -> None:
 
 @case("connector_stopped", CAPTURED, Mode.ADOPTED)
 def paused(p: OperatedPipeline, follow: Follow) -> None:
-    p.client.pause(p.connector)
+    p.connect.pause(p.connector)
     follow()
 
 
@@ -421,7 +421,7 @@ def standby_gone(p: OperatedPipeline, follow: Follow) -> None:
         assert "failover" in follow()
         stop_connector(p)
         assert "is STOPPED" in p.run("apply", exits=ExitCode.FAILED).err  # after it has changed the slot
-        p.client.resume(p.connector)
+        p.connect.resume(p.connector)
     other_slot(p, "standby_1")
     p.set(synchronized_standby_slots="standby_1")
     follow()
@@ -622,5 +622,5 @@ def slot_created_beside_the_relay(p: OperatedPipeline, follow: Follow) -> None:
         p.run("relay", "--init")
         p.run("switch", "--to", "relay")
         p.follow_until_ok()
-        p.client.resume(p.connector)
+        p.connect.resume(p.connector)
     follow()

@@ -11,9 +11,9 @@ from typing import Any
 
 import requests
 
-from fixtures.provision import overlaid
 from fixtures.relay import Relayed
 from support.free_port import free_port
+from support.harness import overlaid
 from support.promtool import EVER_PAGED, FIRING, PAGE_STEPS, AlertCase, Scrape, assert_alerts, series_of
 from support.waiting import PATIENCE_SECONDS, until
 

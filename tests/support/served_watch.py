@@ -12,9 +12,9 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from fixtures.provision import PROGRAM
 from local_stack.ports import is_open
 from support.free_port import free_port
+from support.harness import PROGRAM
 from support.waiting import PATIENCE_SECONDS, until
 
 

@@ -1,4 +1,4 @@
-"""A ledger beside the watch: which events were committed when, and when each was on Kafka."""
+"""Follow a topic beside the watch, and note in a ledger when each event was on Kafka."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Message, TopicPartition
 
+from support.ledger import Ledger
 from support.run_length import sized
 
 OVERDUE_SECONDS = 30.0  # `healthy` may not be said while an event is missing for so long
@@ -20,76 +20,44 @@ RENEW_SECONDS = sized(
 READING_SECONDS = RENEW_SECONDS + 3.0  # so much later the ledger itself may read a record
 
 
-@dataclass(slots=True)
-class EventLedger:
-    """The committed events of one topic and their arrivals, by id; times are epoch seconds. Thread-safe."""
+@contextmanager
+def following(ledger: Ledger, client: Mapping[str, str], topic: str) -> Iterator[None]:
+    """Read the topic, of one partition, through every outage of the broker and its own deletion."""
+    stop = threading.Event()
+    settings = {"group.id": "ledger", "enable.auto.commit": False, "reconnect.backoff.max.ms": 500}
 
-    committed: dict[str, float] = field(default_factory=dict)
-    arrived: dict[str, float] = field(default_factory=dict)
-    _lock: threading.Lock = field(default_factory=threading.Lock)
+    def read() -> None:
+        last: Message | None = None
+        while not stop.is_set():
+            with closing(Consumer({**client, **settings, "auto.offset.reset": "earliest"})) as consumer:
+                last = _read_on(ledger, consumer, topic, last)
 
-    def commit(self, event_id: str, at: float) -> None:
-        """Note that the transaction of an event is committed."""
-        with self._lock:
-            self.committed[event_id] = at
+    thread = threading.Thread(target=read, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
 
-    def arrive(self, event_id: str, at: float) -> None:
-        """Note that an event was read from its topic."""
-        with self._lock:
-            self.arrived.setdefault(event_id, at)
 
-    def missing_at(self, at: float, for_seconds: float, tolerance: float = 0.0) -> list[str]:
-        """Return the events missing for so long at a moment, that were still missing `tolerance` later."""
-        with self._lock:
-            return [
-                event_id
-                for event_id, committed_at in self.committed.items()
-                if committed_at < at - for_seconds
-                and self.arrived.get(event_id, float("inf")) > at + tolerance
-            ]
+def _read_on(ledger: Ledger, consumer: Consumer, topic: str, last: Message | None) -> Message | None:
+    """Read from the record `last` on and return the newest; None if the topic has been recreated.
 
-    def missing(self) -> set[str]:
-        """Return the events that have not arrived."""
-        with self._lock:
-            return self.committed.keys() - self.arrived.keys()
-
-    @contextmanager
-    def reading(self, client: Mapping[str, str], topic: str) -> Iterator[None]:
-        """Read the topic, of one partition, through every outage of the broker and its own deletion."""
-        stop = threading.Event()
-        settings = {"group.id": "ledger", "enable.auto.commit": False, "reconnect.backoff.max.ms": 500}
-
-        def read() -> None:
-            last: Message | None = None
-            while not stop.is_set():
-                with closing(Consumer({**client, **settings, "auto.offset.reset": "earliest"})) as consumer:
-                    last = self._read_on(consumer, topic, last)
-
-        thread = threading.Thread(target=read, daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            stop.set()
-            thread.join()
-
-    def _read_on(self, consumer: Consumer, topic: str, last: Message | None) -> Message | None:
-        """Read from the record `last` on and return the newest; None if the topic has been recreated.
-
-        Starting from the beginning each time would not reach the end of a long topic on a busy machine.
-        """
-        consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING if last is None else last.offset() or 0)])
-        deadline, expected = time.monotonic() + RENEW_SECONDS, last
-        while time.monotonic() < deadline:
-            message = consumer.poll(0.2)
-            if message is None or message.error():
-                continue
-            if expected is not None and _identity(message) != _identity(expected):
-                return None
-            last, expected = message, None
-            if (event_id := dict(message.headers() or []).get("id")) is not None:
-                self.arrive(event_id.decode() if isinstance(event_id, bytes) else event_id, time.time())
-        return last
+    Starting from the beginning each time would not reach the end of a long topic on a busy machine.
+    """
+    consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING if last is None else last.offset() or 0)])
+    deadline, expected = time.monotonic() + RENEW_SECONDS, last
+    while time.monotonic() < deadline:
+        message = consumer.poll(0.2)
+        if message is None or message.error():
+            continue
+        if expected is not None and _identity(message) != _identity(expected):
+            return None
+        last, expected = message, None
+        if (event_id := dict(message.headers() or []).get("id")) is not None:
+            ledger.arrive(event_id.decode() if isinstance(event_id, bytes) else event_id, time.time())
+    return last
 
 
 def _identity(message: Message) -> tuple[object, ...]:

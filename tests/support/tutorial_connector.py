@@ -17,9 +17,9 @@ from pathlib import Path
 from threading import Event
 from typing import Any, LiteralString
 
-from fixtures.provision import PROGRAM, run_outboxctl
 from fixtures.stack import Database
 from outbox_pipeline.connect.client import ConnectClient
+from support.harness import PROGRAM, run_outboxctl
 from support.waiting import PATIENCE_SECONDS, until
 
 TABLES = """

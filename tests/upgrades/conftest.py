@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import Pipeline
 from support import previous_release
+from support.harness import Pipeline
 from upgrades.deployment import Deployment
 
 

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import LiteralString
 
-from fixtures.provision import PROGRAM, Pipeline
 from local_stack.layout import REPOSITORY
 from support import pages
+from support.harness import PROGRAM, Pipeline
 from support.waiting import PATIENCE_SECONDS, until
 
 WITH_CONNECTOR, WITH_RELAY, FOR_INBOX, AFTERWARDS = pages.code("how-to/upgrade", "sh")

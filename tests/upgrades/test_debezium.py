@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import NewSite, Pipeline
+from fixtures.provision import NewSite
 from fixtures.stack import Stack, run, running_stack
 from support import pages
+from support.harness import Pipeline
 from upgrades.deployment import Deployment
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect]

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from fixtures.consumer import Bench, new_program, write_effect
-from fixtures.provision import PROGRAM
 from outbox_consumers import Consumer, inbox_script
 from outbox_consumers.errors import InboxUnusable
 from support import previous_release
+from support.harness import PROGRAM
 from support.named_application import ApplicationCommands
 
 APPLICATION = """

@@ -9,12 +9,13 @@ from typing import LiteralString
 
 import pytest
 
-from fixtures.provision import NewSite, Pipeline
+from fixtures.provision import NewSite
 from fixtures.stack import Stack, run, running_stack
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.servers.postgres import catalog
 from support import pages
+from support.harness import Pipeline
 from support.waiting import until
 from upgrades.deployment import Deployment
 from upgrades.pg_upgrade import TARGET, is_packaged, programs, upgrade, upgrade_by_dump

@@ -6,9 +6,9 @@ from collections import Counter
 
 import pytest
 
-from fixtures.provision import Pipeline
 from support import pages
 from support.chores import deliver, follow, on_kafka, write
+from support.harness import Pipeline
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 

@@ -11,13 +11,13 @@ import pytest
 from psycopg import sql
 
 from fixtures.consumer import Bench, running
-from fixtures.provision import Pipeline
 from fixtures.stack import Database
 from fixtures.webhooks import Hooks
 from outbox_consumers import Event, Reject, RetryStrategy
 from outbox_pipeline import outbox
 from support import pages
 from support.chores import execute, follow, on_kafka, service
+from support.harness import Pipeline
 from support.waiting import until
 from support.webhook_receivers import response
 

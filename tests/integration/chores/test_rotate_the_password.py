@@ -14,7 +14,6 @@ import yaml
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, Pipeline
 from fixtures.secured import add_property
 from fixtures.stack import Stack
 from local_stack.instance import load
@@ -22,6 +21,7 @@ from local_stack.layout import Layout
 from outbox_pipeline.provision import connector_password
 from support import pages
 from support.chores import deliver, follow
+from support.harness import PASSWORD, Pipeline
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 

@@ -7,11 +7,11 @@ from typing import Final
 
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_consumers import inbox_script
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 from support import pages
 from support.chores import deliver, execute, follow, on_kafka, service, write
+from support.harness import Pipeline
 from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]

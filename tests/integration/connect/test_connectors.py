@@ -3,28 +3,29 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from fixtures.connector import Pipeline
-from fixtures.provision import run_outboxctl
+from fixtures.connector import ConnectorPipeline
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import live_pipeline
 from outbox_pipeline.connect.registration import fingerprint
 from outbox_pipeline.provision.debezium_connector import fetch_wanted_config
+from support.harness import run_outboxctl
 from support.waiting import PATIENCE_SECONDS, until
 
 
-def state_of(pipeline: Pipeline) -> str:
-    status = pipeline.client.status(pipeline.connector)
+def state_of(pipeline: ConnectorPipeline) -> str:
+    status = pipeline.connect.status(pipeline.connector)
     return status.state if status else "absent"
 
 
 @pytest.mark.slow
-def test_a_connector_can_be_registered_paused_resumed_restarted_and_deleted(pipeline: Pipeline) -> None:
+def test_a_connector_can_be_registered_paused_resumed_restarted_and_deleted(
+    pipeline: ConnectorPipeline,
+) -> None:
     name = pipeline.connector
     dry = pipeline.outboxctl("register", "--dry-run")
     assert dry.code == 0, dry.text
@@ -61,7 +62,7 @@ def test_a_connector_can_be_registered_paused_resumed_restarted_and_deleted(pipe
     assert pipeline.outboxctl("restart", "--wait", "1").code == 0
     pipeline.wait_until_running()
     nothing = pipeline.outboxctl("restart", "--failed", "--json")
-    assert nothing.document["action"] == "none"
+    assert nothing.document()["action"] == "none"
 
     without_terminal = pipeline.outboxctl("delete")
     assert without_terminal.code == 2
@@ -79,31 +80,33 @@ def test_a_connector_can_be_registered_paused_resumed_restarted_and_deleted(pipe
 
 
 @pytest.mark.slow
-def test_register_shows_which_settings_change_when_it_updates_a_connector(pipeline: Pipeline) -> None:
+def test_register_shows_which_settings_change_when_it_updates_a_connector(
+    pipeline: ConnectorPipeline,
+) -> None:
     pipeline.register()
     text = pipeline.file.read_text()
     changed = text.replace("connect:\n", "connect:\n  config: {poll.interval.ms: 20, max.batch.size: 4096}\n")
     pipeline.file.write_text(changed)
     dry = pipeline.outboxctl("register", "--dry-run", "--json")
     assert dry.code == 0, dry.text
-    assert dry.document["action"] == "update"
-    assert dry.document["changes"] == [
+    assert dry.document()["action"] == "update"
+    assert dry.document()["changes"] == [
         {"field": "max.batch.size", "have": None, "want": "4096"},
         {"field": "poll.interval.ms", "have": "10", "want": "20"},
     ]
-    assert (pipeline.client.config(pipeline.connector) or {})["poll.interval.ms"] == "10"
+    assert (pipeline.connect.config(pipeline.connector) or {})["poll.interval.ms"] == "10"
     updated = pipeline.outboxctl("register", "--wait", "0")
     assert "  ~ poll.interval.ms = 10 -> 20" in updated.out
-    assert (pipeline.client.config(pipeline.connector) or {})["poll.interval.ms"] == "20"
+    assert (pipeline.connect.config(pipeline.connector) or {})["poll.interval.ms"] == "20"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["named", "bare"])
 @pytest.mark.core
 def test_a_connector_can_be_registered_from_json_without_a_definition_file(
-    pipeline: Pipeline, tmp_path: Path, form: str
+    pipeline: ConnectorPipeline, tmp_path: Path, form: str
 ) -> None:
-    dry = pipeline.outboxctl("register", "--dry-run", "--json").document
+    dry = pipeline.outboxctl("register", "--dry-run", "--json").document()
     config = {change["field"]: change["want"] for change in dry["changes"]}
     config["tasks.max"] = 1  # a number, as people write it
     name = pipeline.connector
@@ -119,7 +122,7 @@ def test_a_connector_can_be_registered_from_json_without_a_definition_file(
     assert pipeline.outboxctl("stop", name, definition=False).code == 0
 
 
-def test_connector_validation_prints_one_line_for_each_invalid_property(pipeline: Pipeline) -> None:
+def test_connector_validation_prints_one_line_for_each_invalid_property(pipeline: ConnectorPipeline) -> None:
     text = pipeline.file.read_text()
     wrong = "connect:\n  config: {slot.name: Not-A-Slot, max.queue.size: 1, lsn.flush.mode: sometimes}\n"
     pipeline.file.write_text(text.replace("connect:\n", wrong))
@@ -133,14 +136,14 @@ def test_connector_validation_prints_one_line_for_each_invalid_property(pipeline
         ]
         assert {"slot.name", "max.queue.size", "lsn.flush.mode"} <= set(lines), ran.text
     assert state_of(pipeline) == "absent"
-    errors = pipeline.outboxctl("validate", "--json").document["errors"]
+    errors = pipeline.outboxctl("validate", "--json").document()["errors"]
     assert {"slot.name", "max.queue.size", "lsn.flush.mode"} <= {error["field"] for error in errors}
 
 
 def test_register_reports_a_wrong_database_password_without_printing_it(
-    pipeline: Pipeline, tmp_path: Path
+    pipeline: ConnectorPipeline, tmp_path: Path
 ) -> None:
-    dry = pipeline.outboxctl("register", "--dry-run", "--json").document
+    dry = pipeline.outboxctl("register", "--dry-run", "--json").document()
     config = {change["field"]: change["want"] for change in dry["changes"]}
     file = tmp_path / "connector.json"
     file.write_text(
@@ -157,7 +160,7 @@ def test_register_reports_a_wrong_database_password_without_printing_it(
 
 @pytest.mark.slow
 def test_connectors_commands_show_the_root_cause_of_a_failed_task_and_can_restart_it(
-    pipeline: Pipeline,
+    pipeline: ConnectorPipeline,
 ) -> None:
     publication = pipeline.definition.postgres.publication
     pipeline.conn.execute(f'DROP PUBLICATION "{publication}"'.encode())
@@ -173,18 +176,20 @@ def test_connectors_commands_show_the_root_cause_of_a_failed_task_and_can_restar
     assert "Publication autocreation is disabled" in again.out
     looked = pipeline.outboxctl("status", "--json")
     assert looked.code == 5
-    assert "Publication autocreation is disabled" in looked.document["tasks"][0]["why"]
+    assert "Publication autocreation is disabled" in looked.document()["tasks"][0]["why"]
     pipeline.conn.execute(f'CREATE PUBLICATION "{publication}" FOR TABLE outbox'.encode())
     ran = pipeline.outboxctl("restart", "--failed", "--wait", "1")
     assert until(lambda: pipeline.outboxctl("status").code == 0), ran.text
 
 
 @pytest.mark.slow
-def test_register_does_not_report_the_old_failure_after_the_config_is_corrected(pipeline: Pipeline) -> None:
+def test_register_does_not_report_the_old_failure_after_the_config_is_corrected(
+    pipeline: ConnectorPipeline,
+) -> None:
     wanted = fetch_wanted_config(
-        live_pipeline.Pipeline(pipeline.conn, pipeline.definition, print, lambda: pipeline.client)
+        live_pipeline.Pipeline(pipeline.conn, pipeline.definition, print, lambda: pipeline.connect)
     )
-    pipeline.client.put_config(pipeline.connector, {**wanted, "publication.name": "misspelt"})
+    pipeline.connect.put_config(pipeline.connector, {**wanted, "publication.name": "misspelt"})
     pipeline.wait_until_failed()
     ran = pipeline.outboxctl("register", "--wait", "10")
     assert ran.code == 0, ran.text
@@ -193,14 +198,14 @@ def test_register_does_not_report_the_old_failure_after_the_config_is_corrected(
 
 
 @pytest.mark.slow
-def test_connector_restart_requires_force_when_postgresql_is_unreachable(pipeline: Pipeline) -> None:
+def test_connector_restart_requires_force_when_postgresql_is_unreachable(pipeline: ConnectorPipeline) -> None:
     pipeline.register()
-    blind = replace(pipeline, environ={**pipeline.environ, "PGPORT": "1"})
-    ran = blind.outboxctl("restart")
+    pipeline.variables["PGPORT"] = "1"
+    ran = pipeline.outboxctl("restart")
     assert ran.code == 7, ran.text
     assert "cannot be compared: PostgreSQL at" in ran.err
     assert "restart --force" in ran.err
-    ran = blind.outboxctl("restart", "--force", "--wait", "0")
+    ran = pipeline.outboxctl("restart", "--force", "--wait", "0")
     assert ran.code == 0, ran.text
 
 
@@ -213,7 +218,7 @@ def test_a_local_connect_worker_is_reached_without_the_http_proxy(
     assert answer.code != ExitCode.UNREACHABLE
 
 
-def test_error_for_an_unknown_connector_lists_the_existing_connectors(pipeline: Pipeline) -> None:
+def test_error_for_an_unknown_connector_lists_the_existing_connectors(pipeline: ConnectorPipeline) -> None:
     for verb in (
         ["status"],
         ["pause"],
@@ -229,11 +234,11 @@ def test_error_for_an_unknown_connector_lists_the_existing_connectors(pipeline: 
         assert "existing connectors:" in ran.err
 
 
-def test_connectors_subcommands_support_json_output(pipeline: Pipeline) -> None:
+def test_connectors_subcommands_support_json_output(pipeline: ConnectorPipeline) -> None:
     pipeline.register()
-    assert pipeline.outboxctl("list", "--json").document[0]["name"]
-    assert pipeline.outboxctl("status", "--json").document["state"] == "RUNNING"
-    assert pipeline.outboxctl("validate", "--json").document["errors"] == []
+    assert pipeline.outboxctl("list", "--json").document()[0]["name"]
+    assert pipeline.outboxctl("status", "--json").document()["state"] == "RUNNING"
+    assert pipeline.outboxctl("validate", "--json").document()["errors"] == []
     for verb in (
         ["pause"],
         ["resume", "--wait", "0"],
@@ -243,15 +248,15 @@ def test_connectors_subcommands_support_json_output(pipeline: Pipeline) -> None:
     ):
         dry = pipeline.outboxctl(*verb, "--dry-run", "--json")
         assert dry.code == 0, dry.text
-        assert (dry.document["action"], dry.document["dry_run"]) == (verb[0], True)
+        assert (dry.document()["action"], dry.document()["dry_run"]) == (verb[0], True)
     assert state_of(pipeline) == "RUNNING"
 
 
 def test_unreachable_kafka_connect_is_reported_without_printing_credentials(
-    pipeline: Pipeline, stack: Stack
+    pipeline: ConnectorPipeline, stack: Stack
 ) -> None:
-    environ = dict(pipeline.environ, OUTBOX_CONNECT_URL="http://ann:hunter2@127.0.0.1:1")
-    pipeline.environ = environ
+    environ = dict(pipeline.variables, OUTBOX_CONNECT_URL="http://ann:hunter2@127.0.0.1:1")
+    pipeline.variables = environ
     ran = pipeline.outboxctl("list", definition=False)
     assert ran.code == 6
     assert "Kafka Connect at http://127.0.0.1:1: does not answer: Connection refused" in ran.err
@@ -273,7 +278,7 @@ def test_unreachable_kafka_connect_is_reported_without_printing_credentials(
     ],
 )
 def test_register_rejects_a_file_that_is_not_a_valid_connector_config(
-    pipeline: Pipeline, tmp_path: Path, content: str | None, problem: str
+    pipeline: ConnectorPipeline, tmp_path: Path, content: str | None, problem: str
 ) -> None:
     file = tmp_path / "connector.json"
     if content is not None:
@@ -284,7 +289,9 @@ def test_register_rejects_a_file_that_is_not_a_valid_connector_config(
     assert str(file) in ran.err
 
 
-def test_register_reports_a_connector_class_that_is_not_installed(pipeline: Pipeline, tmp_path: Path) -> None:
+def test_register_reports_a_connector_class_that_is_not_installed(
+    pipeline: ConnectorPipeline, tmp_path: Path
+) -> None:
     file = tmp_path / "connector.json"
     file.write_text('{"name": "x", "config": {"connector.class": "io.example.Nothing"}}')
     ran = pipeline.outboxctl("register", "--file", str(file))
@@ -295,20 +302,20 @@ def test_register_reports_a_connector_class_that_is_not_installed(pipeline: Pipe
 
 @pytest.mark.slow
 def test_register_needs_confirmation_to_change_the_format_of_a_connectors_kafka_records(
-    pipeline: Pipeline, tmp_path: Path
+    pipeline: ConnectorPipeline, tmp_path: Path
 ) -> None:
     """Somebody's own connector with a literal secret: kept in the file, shown nowhere."""
     pipeline.register()
-    live = pipeline.client.config(pipeline.connector) or {}
+    live = pipeline.connect.config(pipeline.connector) or {}
     secret = {"signal.kafka.password": "hunter2"}
-    pipeline.client.put_config(pipeline.connector, {**live, **secret, "extended.headers.enabled": "true"})
+    pipeline.connect.put_config(pipeline.connector, {**live, **secret, "extended.headers.enabled": "true"})
     pipeline.wait_until_running()
     refused = pipeline.outboxctl("register")
     assert refused.code == 7, refused.text
     assert "change the format of its records (extended.headers.enabled)" in refused.err
     force = ("register", "--accept-change", "--wait", "0", "--backup-dir", str(tmp_path), "--replaces")
     assert pipeline.outboxctl(*force, fingerprint(live)).code == 7
-    forced = pipeline.outboxctl(*force, fingerprint(pipeline.client.config(pipeline.connector) or {}))
+    forced = pipeline.outboxctl(*force, fingerprint(pipeline.connect.config(pipeline.connector) or {}))
     assert forced.code == 0, forced.text
     assert "hunter2" not in refused.text + forced.text
     (kept,) = tmp_path.glob("*Z.json")

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
+from support.harness import Pipeline
 from support.strangers_host import StrangersHost
 
 

@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import NewSite, Pipeline
+from fixtures.provision import NewSite
 from fixtures.stack import Stack, run, running_stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.provision.debezium_connector import forbidden_id
 from outbox_pipeline.servers.kafka.topic_reader import Reader
-from support.loaded_pipeline import Writer
+from support.counting_writer import Writer
+from support.harness import Pipeline
 from support.waiting import until
 
 NAME = "test-exactly-once"
@@ -74,7 +75,10 @@ def test_exactly_once_mode_writes_no_duplicates_after_kills_recovery_or_reshardi
     site = new_site(
         transactional, transactional.environ["OUTBOX_CDC_PASSWORD"], connect={"exactly_once": True}
     )
-    pipeline, writer = Pipeline(site, tmp_path), Writer(site.database, 50)
+    pipeline, writer = (
+        Pipeline(site, tmp_path),
+        Writer(site.database.conninfo, 50, "order", per_transaction=5),
+    )
     ids: Counter[str | None] = Counter()
 
     def await_delivery() -> None:
@@ -114,8 +118,8 @@ def test_exactly_once_mode_writes_no_duplicates_after_kills_recovery_or_reshardi
             pipeline = pipeline.changed(postgres={"shards": 2})
             await_delivery()
     finally:
-        writer.stop.set()
-        writer.join()
+        writer.stop()
+    assert writer.outages == 0
     _end_healthy(pipeline)
 
 

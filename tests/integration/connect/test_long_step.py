@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import run_outboxctl
 from fixtures.stack import Database
+from support.harness import run_outboxctl
 
 pytestmark = pytest.mark.slow
 

@@ -9,12 +9,12 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, Pipeline, Site
 from fixtures.stack import Database, Stack
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import live_pipeline, outbox, provision
 from outbox_pipeline.provision import message_rights
 from outbox_pipeline.servers.plan import ObjectPlan, State
+from support.harness import PASSWORD, Pipeline, Site
 from support.waiting import until
 
 pytestmark = pytest.mark.matrix

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
-from fixtures.provision import Pipeline, run_outboxctl
+from support.harness import Pipeline, run_outboxctl
 from support.waiting import until
 
 MARK = "Zq7secret"

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox, tables_connector
-from fixtures.provision import PROGRAM
 from fixtures.stack import Stack
 from outbox_connectors.connector import strimzi
 from outbox_connectors.errors import ExitCode, OutboxError
+from support.harness import PROGRAM
 from support.waiting import until
 
 REGISTER = ("connectors", "register", "--wait", "0")

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import requests
 
-from fixtures.provision import Pipeline
 from fixtures.stack import Stack
+from support.harness import Pipeline
 from support.waiting import PATIENCE_SECONDS
 
 pytestmark = [

@@ -5,10 +5,10 @@ from __future__ import annotations
 import psycopg
 import pytest
 
-from fixtures.provision import Site
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import offsets, restart_guard
 from outbox_pipeline.live_pipeline import Pipeline
+from support.harness import Site
 
 pytestmark = pytest.mark.matrix
 

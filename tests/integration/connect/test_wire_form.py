@@ -8,7 +8,6 @@ import psycopg
 import pytest
 from confluent_kafka import Message
 
-from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_connectors.connector.record_format import PLACEMENT
 from outbox_connectors.errors import ExitCode, Refused
@@ -18,6 +17,7 @@ from outbox_pipeline.auditing.audit import AuditReport
 from outbox_pipeline.events import replay
 from outbox_pipeline.events.replay import Selection
 from outbox_pipeline.relay import relay_objects
+from support.harness import Pipeline
 from support.waiting import PATIENCE_SECONDS
 
 pytestmark = pytest.mark.slow

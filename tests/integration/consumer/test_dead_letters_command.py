@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from fixtures.consumer import Bench, running
-from fixtures.provision import run_outboxctl
 from outbox_consumers import DeadLetterLimit, DurableInbox, Event, Reject
 from outbox_consumers.failures.dead_letter import DeadLetterLimiter, DeadLetters, FailureHistory
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_pipeline.cli import main
+from support.harness import run_outboxctl
 from support.named_application import ApplicationCommands
 from support.secret_files import from_file
 from support.waiting import until

@@ -15,7 +15,7 @@ import pytest
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running
-from fixtures.provision import MAJORS, Site
+from fixtures.provision import MAJORS
 from fixtures.stack import Database
 from outbox_consumers import Event, inbox_script, maintenance
 from outbox_consumers.inbox import discard_index, retention, schema
@@ -23,6 +23,7 @@ from outbox_consumers.inbox.claims import Inbox, OwnStatements
 from outbox_consumers.inbox.sampling import WHOLE_TABLE, BlockSample
 from outbox_pipeline.cli import main
 from outbox_pipeline.cli.consumers import inbox as inbox_commands
+from support.harness import Site
 from support.run_length import LONG
 from support.secret_files import from_file
 from support.waiting import until

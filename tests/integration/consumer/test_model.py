@@ -22,9 +22,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 from fixtures.consumer import Bench
-from fixtures.provision import PROGRAM
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
+from support.harness import PROGRAM
 from support.run_length import LONG, SEED, sized, soak_timeout
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until

@@ -30,7 +30,6 @@ from uuid_utils.compat import uuid7
 import outbox_consumers
 from benchmarks.distance import DatabaseProxy
 from fixtures.consumer import Bench, running
-from fixtures.provision import Site
 from fixtures.stack import Database
 from outbox_connectors.definition_file import loading
 from outbox_consumers import DurableInbox, Event, Job, Timeouts
@@ -39,6 +38,7 @@ from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.loop.dispatcher import UNPARK_SECONDS
 from outbox_pipeline import outbox
 from outbox_pipeline.provision import tables
+from support.harness import Site
 from support.kept_sessions import query
 from support.orms import opened
 from support.pages import ROOT

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import Site
 from outbox_pipeline.frameworks import ddl
 from support import pages
+from support.harness import Site
 
 
 @pytest.mark.slow

@@ -13,7 +13,6 @@ import pytest
 from psycopg import sql as composing
 from psycopg.pq import ExecStatus
 
-from fixtures.provision import PROGRAM, Site
 from fixtures.stack import Database
 from outbox_connectors.shared.postgres.statements import variants
 from outbox_consumers import inbox_script, sql
@@ -22,6 +21,7 @@ from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.inbox.sampling import BlockSample
 from outbox_consumers.webhooks import webhook_tables
 from support.durable_workers import JobDatabase, running_workers
+from support.harness import PROGRAM, Site
 from support.secret_files import from_file
 from support.waiting import until
 

@@ -15,9 +15,10 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from fixtures.consumer import Bench
-from fixtures.provision import PROGRAM, NewSite, Site
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from support import pages, previous_release
+from support.harness import PROGRAM, Site
 
 CONSUMER = """
 from django.contrib.contenttypes.models import ContentType

@@ -20,7 +20,7 @@ from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from fixtures.provision import NewSite, Site, run_outboxctl
+from fixtures.provision import NewSite
 from fixtures.stack import Database, Stack
 from outbox_connectors.errors import UsageError
 from outbox_consumers import inbox_script
@@ -31,6 +31,7 @@ from outbox_pipeline.frameworks import alembic, ddl
 from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision.pipeline import upgrade_steps
 from outbox_pipeline.servers.plan import State
+from support.harness import Site, run_outboxctl
 from support.table_structure import create_gap_table, structure
 
 SHAPES: dict[str, dict[str, Any]] = {

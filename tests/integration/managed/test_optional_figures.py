@@ -7,7 +7,7 @@ from contextlib import closing
 import psycopg
 import pytest
 
-from fixtures.provision import NewSite, Site
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_connectors.errors import AccessDenied
 from outbox_pipeline import provision
@@ -15,6 +15,7 @@ from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.watch.sources import disk
 from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource
 from outbox_pipeline.watch.sources.sample import WatchedNames
+from support.harness import Site
 from support.imitated_providers import make_failing
 from support.waiting import until
 from support.watch_samples import HEALTHY, verdict, with_postgres

@@ -13,10 +13,11 @@ import psycopg
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from fixtures.provision import Answer, NewSite, Pipeline
+from fixtures.provision import NewSite
 from fixtures.stack import Stack, in_use, run, running_stack
 from outbox_pipeline import outbox
 from outbox_pipeline.servers.postgres import providers
+from support.harness import Answer, Pipeline
 from support.imitated_providers import ADMIN, IMITATIONS, Imitation, hand_over, imitating
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -1,4 +1,4 @@
-"""After each step of a consumer's life, its account equals a ledger that knows nothing of the inbox."""
+"""After each step of a consumer's life, its account equals a model that knows nothing of the inbox."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Sent:
     place: str = "unread"
 
 
-class Ledger:
+class Model:
     """What the guides promise of each event."""
 
     def __init__(self) -> None:
@@ -76,10 +76,10 @@ class Ledger:
 
 
 class Deployment:
-    """An outbox, its relay and a consumer's process, beside their ledger."""
+    """An outbox, its relay and a consumer's process, beside their model."""
 
     def __init__(self, relayed: Relayed, on_app: ApplicationCommands) -> None:
-        self.ledger = Ledger()
+        self.model = Model()
         self.relayed = relayed
         self.on_app = on_app
         self.dsn = relayed.site.database.conninfo
@@ -95,8 +95,8 @@ class Deployment:
             "BENCH_KAFKA": str(self.relayed.definition.kafka.client["bootstrap.servers"]),
             "BENCH_TOPIC": self.topic,
             "BENCH_DSN": self.dsn,
-            "HANDLES": " ".join(self.ledger.handles),
-            "IGNORES": " ".join(self.ledger.ignores),
+            "HANDLES": " ".join(self.model.handles),
+            "IGNORES": " ".join(self.model.ignores),
         }
 
     def run(self, line: str, code: int = 0) -> Any:
@@ -114,12 +114,12 @@ class Deployment:
                 )
                 outbox.add_many(conn, [event])
                 conn.execute("INSERT INTO fault VALUES (%s, %s)", (event.id, fault))
-                self.ledger.events.append(Sent(str(event.id), event_type, key, fault))
+                self.model.events.append(Sent(str(event.id), event_type, key, fault))
         self.relayed.carry()
 
     def mend(self, fault: str) -> None:
         query(self.dsn, "DELETE FROM fault WHERE kind = %s RETURNING 1", fault)
-        for event in self.ledger.events:
+        for event in self.model.events:
             if event.fault == fault:
                 event.fault = None
 
@@ -134,8 +134,8 @@ class Deployment:
 
     def consume(self, end: signal.Signals = signal.SIGTERM) -> None:
         """Run the consumer until it has nothing left to do."""
-        self.ledger.consume()
-        parked = [(len(self.ledger.at("parked")),)]
+        self.model.consume()
+        parked = [(len(self.model.at("parked")),)]
         with self.process() as process:
             self.await_offsets()
             until(lambda: query(self.dsn, "SELECT count(*) FROM inbox_job") == parked, "the parked events")
@@ -165,7 +165,7 @@ class Deployment:
         with self.process() as process:
             assert process.wait(PATIENCE_SECONDS) == -signal.SIGKILL
         effects = self.effects()
-        for event in self.ledger.at("unread"):
+        for event in self.model.at("unread"):
             if event.id in effects:
                 event.place = "applied"
 
@@ -173,15 +173,15 @@ class Deployment:
         return sorted(event_id for (event_id,) in query(self.dsn, "SELECT event_id::text FROM effect"))
 
     def discard(self, place: str) -> None:
-        event = self.ledger.at(place)[-1]
+        event = self.model.at(place)[-1]
         parked = "--parked" if place == "parked" else ""
         self.run(f"dead-letters discard {parked} --id {event.id} --yes --dsn {from_file(self.dsn)}")
         event.place = "discarded"
 
     def compare(self) -> dict[str, str]:
-        """Compare the effects and the three reports with the ledger. Returns audit's commands by reason."""
-        states = {event.id: self.ledger.state(event) for event in self.ledger.events}
-        assert self.effects() == sorted(event.id for event in self.ledger.at("applied"))
+        """Compare the effects and the three reports with the model. Returns audit's commands by reason."""
+        states = {event.id: self.model.state(event) for event in self.model.events}
+        assert self.effects() == sorted(event.id for event in self.model.at("applied"))
 
         code = max(EXIT_CODES.get(state, 0) for state in states.values())
         report = self.run("audit --inbox billing:app --settle 0", code)
@@ -191,7 +191,7 @@ class Deployment:
         listed = {event_id: state for state, ids in account["ids"].items() for event_id in ids}
         assert listed == {event_id: state for event_id, state in states.items() if state in EXIT_CODES}
 
-        claimed = self.ledger.at("applied", "parked", "dead_letter", "discarded")
+        claimed = self.model.at("applied", "parked", "dead_letter", "discarded")
         stored = Counter(self.status().get("states", {}))
         assert stored == Counter(states[event.id] for event in claimed)
         return {
@@ -199,15 +199,15 @@ class Deployment:
         }
 
     def compare_traces(self) -> None:
-        for state, event in {self.ledger.state(event): event for event in self.ledger.events}.items():
+        for state, event in {self.model.state(event): event for event in self.model.events}.items():
             (traced,) = self.run(f"trace {event.id} --inbox billing:app --timeout {PATIENCE_SECONDS}")[
                 "events"
             ]
             assert [one["state"] for one in traced["inbox"]] == [state]
 
     def status(self) -> dict[str, Any]:
-        stored = self.ledger.at("parked", "dead_letter", "owed")
-        code = 4 if any(self.ledger.state(event) in EXIT_CODES for event in stored) else 0
+        stored = self.model.at("parked", "dead_letter", "owed")
+        code = 4 if any(self.model.state(event) in EXIT_CODES for event in stored) else 0
         return next(iter(self.run(f"inbox status --dsn {from_file(self.dsn)}", code)["consumers"]), {})
 
 
@@ -225,7 +225,7 @@ def deployment(
 def test_reported_event_counts_match_a_reference_model_after_each_consumer_operation(
     deployment: Deployment,
 ) -> None:
-    ledger = deployment.ledger
+    model = deployment.model
     placed: list[tuple[str, str | None]] = [("Placed", None)] * 8
     others = [(event_type, None) for event_type in ("Viewed", "Paid", "Created", "Rated")]
     deployment.send([*placed, ("Placed", "fail"), *[("Placed", "reject")] * 2, *others] * 3, "a")
@@ -241,9 +241,9 @@ def test_reported_event_counts_match_a_reference_model_after_each_consumer_opera
 
     deployment.discard("dead_letter")
     deployment.discard("parked")
-    ledger.handles.add("Created")
+    model.handles.add("Created")
     steps = deployment.compare()
-    assert len({ledger.state(event) for event in ledger.events}) == 6
+    assert len({model.state(event) for event in model.events}) == 6
     deployment.compare_traces()
 
     # The dead letters are retried too early, and fail again.
@@ -251,7 +251,7 @@ def test_reported_event_counts_match_a_reference_model_after_each_consumer_opera
     deployment.mend("fail")
     deployment.run(steps["parked"])
     deployment.run(steps["dead_letter"])
-    ledger.move("dead_letter", "parked")
+    model.move("dead_letter", "parked")
     deployment.compare()
     deployment.consume()
     steps = deployment.compare()
@@ -259,8 +259,8 @@ def test_reported_event_counts_match_a_reference_model_after_each_consumer_opera
 
     deployment.mend("reject")
     deployment.run(steps["dead_letter"])
-    ledger.move("dead_letter", "parked")
-    ledger.ignores.add("Rated")
+    model.move("dead_letter", "parked")
+    model.ignores.add("Rated")
     deployment.consume()
     assert deployment.compare() == {}
     assert deployment.status()["unknown_types"] == []

@@ -7,8 +7,8 @@ from typing import Any, LiteralString
 
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode
+from support.harness import Pipeline
 
 pytestmark = pytest.mark.usefixtures("quick_apply")
 

@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 
 from fixtures.consumer import Bench, RecordHeaders, create_topic, make_bench, running
-from fixtures.provision import NewSite, Pipeline
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_consumers import claim
+from support.harness import Pipeline
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 

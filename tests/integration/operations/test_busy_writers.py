@@ -14,7 +14,6 @@ from typing import Any
 import psycopg
 import pytest
 
-from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
@@ -22,6 +21,7 @@ from outbox_pipeline.servers.kafka.topic_reader import arrival
 from outbox_pipeline.servers.postgres import open_writers
 from outbox_pipeline.switching import cutover
 from programs.switch_killed_at import after_call
+from support.harness import Pipeline
 from support.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,6 @@ import psycopg
 import pytest
 
 from fixtures.consumer import Bench, running
-from fixtures.provision import Pipeline, Site
 from fixtures.webhooks import Hooks
 from outbox_connectors.errors import ExitCode
 from outbox_consumers import Event, RetryStrategy
@@ -19,6 +18,7 @@ from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.frameworks.ddl import outbox_script
 from support.chores import deliver, execute, follow, on_kafka, write
 from support.database_copies import at, from_template, physical_copy
+from support.harness import Pipeline, Site
 from support.pages import code
 from support.waiting import PATIENCE_SECONDS, until
 

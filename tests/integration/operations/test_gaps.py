@@ -14,7 +14,6 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import Pipeline, run_outboxctl
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import live_pipeline, outbox
@@ -23,6 +22,7 @@ from outbox_pipeline.auditing.audit import AuditReport
 from outbox_pipeline.servers.state import gap_table
 from outbox_pipeline.servers.state.gap_table import Gap
 from support.erasing import DISABLE_TRIGGER
+from support.harness import Pipeline, run_outboxctl
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow]

@@ -8,13 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fixtures.provision import PASSWORD, NewSite
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_connectors.findings import Severity
 from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.recovery import recover_external
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.postgres import catalog, connect_as_admin, slots
+from support.harness import PASSWORD
 from support.waiting import until
 
 pytestmark = pytest.mark.slow

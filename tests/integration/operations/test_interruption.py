@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import Pipeline
+from support.harness import Pipeline
 from support.interruptible_outboxctl import INTERRUPTIBLE, await_watching
 from support.run_length import SEED, sized
 from support.waiting import PATIENCE_SECONDS

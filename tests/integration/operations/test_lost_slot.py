@@ -5,9 +5,9 @@ from __future__ import annotations
 import psycopg
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_pipeline import live_pipeline, outbox
 from outbox_pipeline.auditing import audit
+from support.harness import Pipeline
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.core

@@ -9,7 +9,7 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, NewSite, Pipeline, overlaid
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.shared.text.masking import Secret
@@ -17,6 +17,7 @@ from outbox_pipeline import outbox as events
 from outbox_pipeline.maintenance import routine
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers.postgres import live_table
+from support.harness import PASSWORD, Pipeline, overlaid
 from support.waiting import until
 
 NOW = datetime.now(UTC)

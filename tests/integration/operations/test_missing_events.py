@@ -13,7 +13,6 @@ import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 from psycopg import sql
 
-from fixtures.provision import Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import live_pipeline, outbox
@@ -25,6 +24,7 @@ from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support import past_retention
 from support.erasing import on_purpose
+from support.harness import Pipeline
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fixtures.provision import Pipeline
 from support.chores import follow, on_kafka, write
+from support.harness import Pipeline
 from support.lost_slot import lose_slot
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]

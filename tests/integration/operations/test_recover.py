@@ -9,7 +9,6 @@ from typing import Any
 import psycopg
 import pytest
 
-from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.record import EventFields
@@ -25,6 +24,7 @@ from outbox_pipeline.servers.postgres.positions import UNFINISHED_OFFSET
 from outbox_pipeline.switching import cutover
 from support import past_retention
 from support.erasing import DISABLE_TRIGGER, on_purpose
+from support.harness import Pipeline
 from support.lost_slot import lose_slot
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -14,8 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import Answer, Pipeline
-from fixtures.relay import Ledger, Relayed
+from fixtures.relay import Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.reconciliation import (
     Outcome,
@@ -33,6 +32,8 @@ from programs.recover_killed_at import POINTS
 from programs.switch_killed_at import after_call
 from support import past_retention
 from support.erasing import on_purpose
+from support.harness import Answer, Pipeline
+from support.ledger import Ledger
 from support.read_counts import count_reads
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -8,13 +8,13 @@ from typing import Any
 import psycopg
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline import outbox
 from outbox_pipeline.recovery import missing_rows, recover_external
 from outbox_pipeline.servers.postgres import catalog, slots
 from support.connector_service import ConnectorService, connector_service
 from support.erasing import DISABLE_TRIGGER
+from support.harness import Pipeline
 from support.waiting import until
 
 

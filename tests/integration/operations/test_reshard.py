@@ -19,7 +19,6 @@ from typing import Any
 
 import pytest
 
-from fixtures.provision import Answer, Pipeline
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed
 from outbox_pipeline import reshard
@@ -31,9 +30,10 @@ from outbox_pipeline.switching import cutover
 from programs.reshard_killed_at import POINTS
 from programs.switch_killed_at import after_call
 from support.free_port import free_port
-from support.loaded_pipeline import TESTS, LoadedPipeline, check
+from support.harness import Answer, Pipeline
 from support.run_length import LONG, sized, soak_timeout
 from support.waiting import PATIENCE_SECONDS, until
+from support.workload import PROGRAMS, Workload
 
 pytestmark = [pytest.mark.slow, soak_timeout(3600)]
 
@@ -51,20 +51,19 @@ def refusal(pipeline: Pipeline, *arguments: str) -> str:
 
 
 @contextmanager
-def under_load(pipeline: Pipeline, *, may_repeat: bool = False) -> Iterator[LoadedPipeline]:
+def under_load(pipeline: Pipeline, *, may_repeat: bool = False) -> Iterator[Workload]:
     """Apply a pipeline and write events during a block; afterwards check what a consumer has got."""
     done(pipeline, "apply", "--no-wait")
-    site = LoadedPipeline(pipeline, sized(20, 300))
-    with site.consuming():
+    site = Workload(pipeline, rate=sized(20, 300), aggregate_type="order", per_transaction=5)
+    with site.running():
         site.writer.start()
         began = time.monotonic()
         try:
             yield site
         finally:
-            site.writer.stop.set()
-            site.writer.join()
-        print(f"{site.writer.written / (time.monotonic() - began):.0f} events/s were written")
-        check(site, may_repeat=may_repeat)
+            site.writer.stop()
+        print(f"{site.writer.attempts / (time.monotonic() - began):.0f} events/s were written")
+        site.check_audit(may_repeat=may_repeat)
 
 
 def interrupt(pipeline: Pipeline, shards: int, point: str) -> None:
@@ -78,7 +77,10 @@ def interrupt(pipeline: Pipeline, shards: int, point: str) -> None:
     file = pipeline.folder / "reshard.yaml"
     file.write_text(json.dumps(pipeline.site.document), "utf-8")
     command = [sys.executable, "-m", "programs.reshard_killed_at", str(file), str(shards), point]
-    assert subprocess.run(command, env={**os.environ, "PYTHONPATH": str(TESTS)}).returncode == -signal.SIGKILL
+    assert (
+        subprocess.run(command, env={**os.environ, "PYTHONPATH": str(PROGRAMS.parent)}).returncode
+        == -signal.SIGKILL
+    )
     print(f"reshard {shards}: killed after '{point}'")
 
 
@@ -119,7 +121,7 @@ def watch_until_healthy(pipeline: Pipeline) -> None:
             print(*watch.communicate())
 
 
-def drop_slot(site: LoadedPipeline, shard: Definition) -> None:
+def drop_slot(site: Workload, shard: Definition) -> None:
     with site.pipeline.client() as client, site.pipeline.site.admin() as conn:
         client.stop(shard.connect.connector)
         slots.drop(conn, shard.postgres.slot)

@@ -15,11 +15,9 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode, OutboxError, Refused
 from outbox_pipeline import live_pipeline, relay
 from outbox_pipeline.auditing import audit
@@ -27,19 +25,19 @@ from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.switching import switch
 from programs.switch_killed_at import POINTS, interrupt
-from support.loaded_pipeline import LoadedPipeline, check
+from support.harness import Pipeline
 from support.run_length import LONG, sized, soak_timeout
 from support.waiting import PATIENCE_SECONDS, until
+from support.workload import PROGRAMS, Workload
 
 pytestmark = [pytest.mark.slow, soak_timeout(3600)]
 
 ROUNDS = sized(1, 3)
 RATE = sized(200, 500)
 KILLS = LONG
-TESTS = Path(__file__).parents[2]
 
 
-class Site(LoadedPipeline):
+class Site(Workload):
     """A pipeline under load whose publisher is switched."""
 
     def switch(self, to: str) -> None:
@@ -57,7 +55,7 @@ class Site(LoadedPipeline):
         file = self.pipeline.folder / "switch.yaml"
         file.write_text(json.dumps(self.pipeline.site.document), "utf-8")
         process = subprocess.run(
-            [sys.executable, TESTS / "programs" / "switch_killed_at.py", file, to, point],
+            [sys.executable, PROGRAMS / "switch_killed_at.py", file, to, point],
             timeout=PATIENCE_SECONDS,
         )
         print(f"switch to {to}, behind '{point}': exit {process.returncode}")
@@ -153,19 +151,20 @@ def test_switching_from_connector_to_relay_and_back_under_load_loses_no_events(
 ) -> None:
     applied = own_pipeline.run("apply", "--no-wait")
     assert applied.code == 0, applied.err
-    site = Site(own_pipeline, RATE)
+    site = Site(own_pipeline, rate=RATE, aggregate_type="order", per_transaction=5)
     with own_pipeline.site.admin() as conn:
         relay_objects.init(conn, site.definition, relay_objects.SetUpOptions(4), on_progress=print)
-    with site.consuming():
+    with site.running():
         site.writer.start()
         try:
             for number in range(ROUNDS):
                 print(f"== round {number + 1}")
                 there_and_back(site)
         finally:
-            site.writer.stop.set()
-            site.writer.join()
-        check(site, may_repeat=True)  # a switch to the connector ends workers that have a batch in flight
+            site.writer.stop()
+        site.check_audit(
+            may_repeat=True
+        )  # a switch to the connector ends workers that have a batch in flight
 
 
 def test_switch_to_relay_after_a_manually_dropped_slot_creates_no_duplicates(own_pipeline: Pipeline) -> None:

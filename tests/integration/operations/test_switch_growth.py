@@ -8,11 +8,11 @@ from typing import Final
 
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_pipeline import live_pipeline
 from outbox_pipeline.auditing import audit
 from outbox_pipeline.switching import switch
 from programs.switch_killed_at import after_call
+from support.harness import Pipeline
 from support.read_counts import ReadCounts, count_reads
 from support.waiting import PATIENCE_SECONDS
 

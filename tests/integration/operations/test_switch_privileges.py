@@ -9,10 +9,10 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, Pipeline
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from support import secured_page
+from support.harness import PASSWORD, Pipeline
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]

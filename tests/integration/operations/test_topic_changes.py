@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from confluent_kafka import Producer
 
-from fixtures.provision import Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
@@ -17,6 +16,7 @@ from outbox_pipeline.servers.kafka import topics
 from support.erasing import on_purpose
 from support.group_offsets import expire
 from support.hand_published import HandPublished
+from support.harness import Pipeline
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -9,13 +9,13 @@ import pytest
 from confluent_kafka import Producer
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
-from fixtures.provision import Answer, overlaid, run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.record import partition_of
 from outbox_consumers.sql import PARKED_SUFFIX
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support.group_offsets import commit
 from support.hand_published import HandPublished
+from support.harness import Answer, overlaid, run_outboxctl
 from support.past_retention import PAST_EVENTS
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 import psycopg
 import pytest
 
-from fixtures.provision import Site, overlaid
 from fixtures.relay import Relayed
 from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_pipeline import outbox, provision
@@ -18,6 +17,7 @@ from outbox_pipeline.recovery import missing_rows
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
+from support.harness import Site, overlaid
 
 INSERT = (
     "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, occurred_at) "

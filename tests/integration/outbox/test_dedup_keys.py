@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from fixtures.provision import NewSite, Site
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.live_pipeline import Pipeline
@@ -17,6 +17,7 @@ from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.servers.plan import State
 from support import pages
 from support.erasing import on_purpose
+from support.harness import Site
 from support.waiting import until
 
 FIELDS: dict[str, Any] = {"aggregate_type": "order", "aggregate_id": 1, "event_type": "Placed", "payload": {}}

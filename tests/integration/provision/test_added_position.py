@@ -12,7 +12,6 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import PASSWORD, Site
 from fixtures.stack import Stack
 from outbox_connectors.definition import Definition, OutboxColumns, RowPolicy, TableName
 from outbox_connectors.errors import Refused
@@ -24,6 +23,7 @@ from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.postgres import catalog, live_table, outbox_shape, position_column, server_major
 from support.fewer_majors import by_default_on
+from support.harness import PASSWORD, Site
 from support.waiting import until
 
 pytestmark = pytest.mark.matrix

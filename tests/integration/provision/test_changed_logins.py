@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_connectors.errors import OutboxError
+from support.harness import Pipeline
 from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]

@@ -15,10 +15,10 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
-from fixtures.provision import PASSWORD, Answer, Pipeline
 from fixtures.rabbitmq import ToRabbitMQ
 from fixtures.stack import Database, Stack
 from outbox_connectors.errors import ExitCode
+from support.harness import PASSWORD, Answer, Pipeline
 
 pytestmark = pytest.mark.slow
 

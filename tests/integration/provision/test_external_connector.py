@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
-from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode
 from support.connector_service import ConnectorService, connector_service
+from support.harness import Pipeline
 from support.waiting import until
 
 STATUS = ("status", "--json", "--no-history", "--interval", "0.2")

@@ -7,7 +7,7 @@ from dataclasses import replace
 import psycopg
 import pytest
 
-from fixtures.provision import NewSite, Pipeline, Site
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.errors import Refused
@@ -20,6 +20,7 @@ from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.postgres import catalog, lsn, wide_publications
 from support.fewer_majors import by_default_on
+from support.harness import Pipeline, Site
 from support.waiting import PATIENCE_SECONDS, until
 
 CHANGES = """

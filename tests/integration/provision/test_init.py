@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_connectors.definition_file import loading
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline.cli import run
+from support.harness import Pipeline
 
 NEW = "new.yaml"
 

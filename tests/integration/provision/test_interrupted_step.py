@@ -6,10 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fixtures.provision import Site
 from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_pipeline import provision
 from outbox_pipeline.live_pipeline import Pipeline
+from support.harness import Site
 from support.waiting import until
 
 WAITS = "SELECT FROM pg_stat_activity WHERE pid = %s AND wait_event = 'transactionid'"

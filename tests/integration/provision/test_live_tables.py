@@ -13,7 +13,7 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import NewSite, Site, run_outboxctl
+from fixtures.provision import NewSite
 from fixtures.relay import NewRelayed, Relayed
 from fixtures.stack import Stack
 from outbox_connectors.definition import TableName
@@ -30,6 +30,7 @@ from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.postgres import open_writers
 from outbox_pipeline.switching import cutover
 from support.fewer_majors import by_default_on
+from support.harness import Site, run_outboxctl
 from support.waiting import until
 
 Connection = psycopg.Connection[Any]

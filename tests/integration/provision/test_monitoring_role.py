@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import PASSWORD, NewSite, Site
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.diagnostics import doctor
@@ -16,6 +16,7 @@ from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import destroy, monitoring, roles
 from outbox_pipeline.provision.pipeline import apply_postgres, postgres_steps
 from outbox_pipeline.servers.plan import ObjectPlan, State
+from support.harness import PASSWORD, Site
 
 
 @pytest.fixture

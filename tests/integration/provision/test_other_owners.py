@@ -9,10 +9,10 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from fixtures.provision import Pipeline
 from outbox_connectors.errors import OutboxError
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.provision.delivery_check import TIMEOUT_SECONDS
+from support.harness import Pipeline
 from support.run_length import LONG
 
 

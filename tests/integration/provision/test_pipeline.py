@@ -13,12 +13,12 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, Pipeline
 from fixtures.stack import Stack
 from outbox_pipeline import live_pipeline
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.diagnostics import doctor
 from outbox_pipeline.servers.kafka import topics
+from support.harness import PASSWORD, Pipeline
 from support.waiting import PATIENCE_SECONDS, until
 
 

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import PASSWORD, NewSite, Site
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_connectors import record
 from outbox_pipeline import provision
@@ -23,6 +23,7 @@ from outbox_pipeline.servers.postgres import catalog, live_table
 from outbox_pipeline.watch.rules import next_steps
 from support.erasing import on_purpose
 from support.fewer_majors import by_default_on
+from support.harness import PASSWORD, Site
 
 pytestmark = pytest.mark.matrix
 

@@ -6,12 +6,12 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import PASSWORD, Pipeline
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
+from support.harness import PASSWORD, Pipeline
 from support.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import requests
 
-from fixtures.provision import Pipeline
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.connect import connector_files
+from support.harness import Pipeline
 from support.waiting import PATIENCE_SECONDS, until
 
 

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import NewSite, Pipeline
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
+from support.harness import Pipeline
 from support.waiting import until
 
 INSERT = (

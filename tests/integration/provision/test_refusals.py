@@ -14,7 +14,7 @@ from psycopg import sql
 from psycopg.conninfo import make_conninfo
 from psycopg.pq import ExecStatus
 
-from fixtures.provision import PASSWORD, NewSite, Site, overlaid
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from fixtures.tiers import on_each
 from outbox_connectors.errors import Failed
@@ -23,6 +23,7 @@ from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.postgres import slots
+from support.harness import PASSWORD, Site, overlaid
 
 
 @pytest.fixture

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from fixtures.provision import Pipeline, Site
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import live_pipeline, provision
+from support.harness import Pipeline, Site
 
 pytestmark = pytest.mark.slow
 SLOTS = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database()"

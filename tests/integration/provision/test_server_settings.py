@@ -12,7 +12,7 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, NewSite, Site
+from fixtures.provision import NewSite
 from fixtures.stack import Stack, in_use, run
 from local_stack.exports import variables
 from local_stack.instance import load
@@ -23,6 +23,7 @@ from outbox_pipeline.database_checks import server
 from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.postgres import open_writers
+from support.harness import PASSWORD, Site
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from psycopg.rows import TupleRow
 
-from fixtures.provision import MAJORS, NewSite, Site
+from fixtures.provision import MAJORS, NewSite
 from fixtures.stack import Stack
 from fixtures.tiers import on_each
 from outbox_connectors.definition import Definition
@@ -23,6 +23,7 @@ from outbox_pipeline.relay import admission
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.watch.sources.sampling import Sampler
 from support.fewer_majors import by_default
+from support.harness import Site
 from support.waiting import PATIENCE_SECONDS, until
 from support.watch_samples import verdict
 

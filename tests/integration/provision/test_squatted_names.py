@@ -8,11 +8,11 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import PASSWORD, Pipeline
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import live_pipeline
 from outbox_pipeline.provision import pipeline as provisioning
 from outbox_pipeline.servers.postgres import trust
+from support.harness import PASSWORD, Pipeline
 from support.run_length import LONG
 from support.secret_files import from_file
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import Pipeline, run_outboxctl
+from support.harness import Pipeline, run_outboxctl
 
 SECRET = "hunter2-in-the-bundle"
 

@@ -15,7 +15,6 @@ import psutil
 import pytest
 import requests
 
-from fixtures.provision import PROGRAM, Pipeline
 from fixtures.rabbitmq import EXCHANGE, QUEUE, ToRabbitMQ, processes_of
 from fixtures.stack import Stack
 from outbox_connectors.definition_file import loading
@@ -24,6 +23,7 @@ from outbox_pipeline import outbox
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers.state import publisher
 from support import pages
+from support.harness import PROGRAM, Pipeline
 from support.table_structure import create_gap_table
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -13,7 +13,6 @@ from typing import Any
 import psutil
 import pytest
 
-from fixtures.provision import Site
 from fixtures.rabbitmq import EXCHANGE, QUEUE, ToRabbitMQ, processes_of
 from local_stack.processes import started
 from outbox_connectors.findings import NextStep
@@ -21,6 +20,7 @@ from outbox_consumers import claim
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox
 from outbox_pipeline.servers import time_limits
+from support.harness import Site
 from support.relay_memory import LARGEST, peak_megabytes, write_backlog
 from support.run_length import sized
 from support.waiting import until

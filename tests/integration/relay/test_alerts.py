@@ -10,11 +10,11 @@ from confluent_kafka.admin import AclOperation, ResourceType
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD
 from fixtures.rabbitmq import ToRabbitMQ
 from fixtures.relay import NewRelayed, Relayed
 from support import pages
 from support.denied_acls import denied
+from support.harness import PASSWORD
 from support.network_proxy import network_proxy
 from support.relay_incidents import SMALL, history, insert, large, lose_one
 from support.scraped_relays import ScrapedRelays

@@ -11,11 +11,11 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PROGRAM, Pipeline
 from fixtures.stack import Database
 from outbox_connectors.errors import Unreachable
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.servers import postgres
+from support.harness import PROGRAM, Pipeline
 from support.waiting import PATIENCE_SECONDS, until
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from fixtures.stack import Database, Stack
-from support.ledger_pipeline import LedgerPipeline, Publisher, define_pipeline
 from support.outages import Fault, interrupt_service, survive
 from support.run_length import sized
+from support.workload import Publisher, Workload, define_pipeline
 
 RESTARTS = sized(1, 30)
 RATE = sized(30, 50)  # events a second, in each pipeline
@@ -26,11 +26,11 @@ def test_relayed_events_are_applied_exactly_once_across_kafka_broker_restarts(
 ) -> None:
     with ExitStack() as started:
 
-        def start_pipeline() -> LedgerPipeline:
+        def start_pipeline() -> Workload:
             defined = define_pipeline(
                 new_database(relay_servers), tmp_path, kafka={"defaults": {"partitions": 6}}
             )
-            pipeline = LedgerPipeline(defined, Publisher.RELAY, rate=RATE)
+            pipeline = Workload(defined, Publisher.RELAY, rate=RATE)
             return started.enter_context(pipeline.running())
 
         busy, quiet = [start_pipeline()], [start_pipeline()]
@@ -43,4 +43,4 @@ def test_relayed_events_are_applied_exactly_once_across_kafka_broker_restarts(
 
         for pipeline in busy + quiet:
             print(pipeline.summary())
-            pipeline.succeed("audit")
+            pipeline.pipeline.succeed("audit")

@@ -12,10 +12,10 @@ import pytest
 import requests
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from support import pages
+from support.harness import PASSWORD, Pipeline
 from support.relay_incidents import history, lose_one
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -10,7 +10,6 @@ from typing import Final, LiteralString
 import pytest
 from psycopg import sql
 
-from fixtures.provision import overlaid
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition_file.loading import load
 from outbox_connectors.record import Row
@@ -18,6 +17,7 @@ from outbox_pipeline.relay import stripes, worker_session
 from outbox_pipeline.relay.settings import MAX_BATCH_BYTES
 from outbox_pipeline.relay.worker import UnwritableRows
 from outbox_pipeline.relay.worker_session import RelaySession
+from support.harness import overlaid
 from support.kept_sessions import query
 from support.relay_memory import LARGEST, peak_megabytes, write_backlog
 from support.waiting import until

@@ -12,8 +12,8 @@ import pytest
 from fixtures.relay import Relayed
 from fixtures.stack import Database, Stack
 from outbox_connectors.errors import ExitCode
-from support.ledger_pipeline import define_pipeline
 from support.waiting import until
+from support.workload import define_pipeline
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,6 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition import TopicSpec
 from outbox_connectors.errors import Refused
@@ -26,6 +25,7 @@ from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers.kafka import topics
 from support.group_offsets import expire
+from support.harness import PASSWORD, Pipeline
 from support.waiting import PATIENCE_SECONDS, until
 
 INSERT: Final = """

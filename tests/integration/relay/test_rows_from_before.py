@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import Answer, run_outboxctl
 from fixtures.stack import Database, Stack
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import Arrival, Reader
 from outbox_pipeline.switching import take_over
+from support.harness import Answer, run_outboxctl
 from support.waiting import until
 
 

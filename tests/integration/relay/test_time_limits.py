@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AclOperation, ResourceType
 
-from fixtures.provision import overlaid
 from fixtures.relay import NewRelayed, Relayed
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
@@ -20,6 +19,7 @@ from outbox_pipeline import outbox
 from outbox_pipeline.destinations.kafka.outages import FIRST_LIMIT_SECONDS
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support.denied_acls import denied
+from support.harness import overlaid
 from support.kafka_admin import administrator
 from support.kept_sessions import query
 from support.network_proxy import HOST, NetworkProxy, network_proxy

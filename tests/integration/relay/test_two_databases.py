@@ -9,13 +9,13 @@ from subprocess import Popen
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import Site, overlaid
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from outbox_pipeline.destinations.kafka import progress
 from outbox_pipeline.relay import other_databases
 from support.database_copies import physical_copy
+from support.harness import Site, overlaid
 from support.network_proxy import network_proxy
 from support.scraped_relays import ScrapedRelays
 from support.waiting import PATIENCE_SECONDS, until

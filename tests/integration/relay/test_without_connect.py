@@ -7,12 +7,12 @@ from collections import defaultdict
 
 import pytest
 
-from fixtures.provision import Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from outbox_pipeline.servers import time_limits
 from support import pages
+from support.harness import Pipeline
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -13,13 +13,13 @@ from urllib.parse import quote
 import pytest
 import requests
 
-from fixtures.provision import PROGRAM
 from fixtures.secured import MARK, PASSWORD, SecuredShop, add_property, apply_page, await_delivery, configured
 from local_stack import acls, credentials
 from local_stack.exports import variables
 from outbox_pipeline.live_pipeline import lock_key
 from support import secured_page as page
 from support.free_port import free_port
+from support.harness import PROGRAM
 from support.waiting import PATIENCE_SECONDS, until
 
 HEARTBEATS = "shop.public.outbox_heartbeat"

@@ -9,11 +9,11 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, Pipeline
 from fixtures.stack import Stack
 from outbox_pipeline.frameworks.ddl import outbox_script
 from support import secured_page as page
 from support.chores import deliver, execute, follow, on_kafka, write
+from support.harness import PASSWORD, Pipeline
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 

@@ -11,11 +11,12 @@ import pytest
 from psycopg import errors, sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, NewSite, Pipeline
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_pipeline.frameworks.ddl import outbox_script
 from support import secured_page as page
 from support.chores import deliver, execute, follow, write
+from support.harness import PASSWORD, Pipeline
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import NewSite, Pipeline, run_outboxctl
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode, Unsupported
 from outbox_consumers import Consumer
+from support.harness import Pipeline, run_outboxctl
 from support.secret_files import from_file
 
 pytestmark = pytest.mark.slow

@@ -17,7 +17,6 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from fixtures.provision import PASSWORD, site_document
 from fixtures.stack import TEST_STACK, Database, Stack, in_use, run, running_stack
 from fixtures.tiers import on_each
 from local_stack.programs import MAJORS
@@ -32,6 +31,7 @@ from outbox_pipeline.servers.postgres import row_format
 from outbox_pipeline.servers.postgres.shell_commands import for_standby
 from outbox_pipeline.servers.state.relay_names import relay_names
 from support import sql_steps
+from support.harness import PASSWORD, site_document
 from support.table_structure import create_gap_table
 from support.waiting import PATIENCE_SECONDS
 

@@ -11,10 +11,10 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from fixtures.pooler import left_in, pgbouncer
-from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.servers import postgres
+from support.harness import Pipeline
 from support.waiting import PATIENCE_SECONDS
 
 pytestmark = [

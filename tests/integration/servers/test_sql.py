@@ -14,7 +14,6 @@ import pytest
 from psycopg import sql
 from psycopg.pq import ExecStatus
 
-from fixtures.provision import Site
 from outbox_connectors.definition import OutboxColumns, Payload, RowPolicy, TableName
 from outbox_connectors.record import WRITTEN
 from outbox_connectors.shared.postgres.statements import variants
@@ -44,6 +43,7 @@ from outbox_pipeline.servers.postgres.row_format import RowFormat
 from outbox_pipeline.servers.state.relay_names import relay_names
 from outbox_pipeline.sql import inserts
 from support.fewer_majors import by_default_on
+from support.harness import Site
 
 pytestmark = pytest.mark.matrix
 

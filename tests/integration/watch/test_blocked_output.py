@@ -13,10 +13,11 @@ import httpx
 import psycopg
 import pytest
 
-from fixtures.provision import PROGRAM, NewSite
+from fixtures.provision import NewSite
 from fixtures.stack import Stack
 from local_stack.ports import is_open
 from support.free_port import free_port
+from support.harness import PROGRAM
 from support.waiting import PATIENCE_SECONDS, until
 
 END_SESSIONS = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s"

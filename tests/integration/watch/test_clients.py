@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import Pipeline
+from support.harness import Pipeline
 from support.waiting import until
 
 pytestmark = pytest.mark.slow

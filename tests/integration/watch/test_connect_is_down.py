@@ -9,10 +9,10 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import Answer, run_outboxctl
 from fixtures.stack import Database, Stack
 from outbox_connectors.errors import ExitCode
 from support.free_port import free_port
+from support.harness import Answer, run_outboxctl
 
 
 @pytest.fixture

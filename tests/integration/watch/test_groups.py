@@ -16,7 +16,6 @@ import pytest
 from confluent_kafka import Consumer, Producer
 
 from fixtures.consumer import create_topic
-from fixtures.provision import Answer, run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
@@ -28,6 +27,7 @@ from outbox_pipeline.watch.past.gap_files import GapFiles
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from support.erasing import DISABLE_TRIGGER
 from support.group_offsets import commit, ends, expire
+from support.harness import Answer, run_outboxctl
 from support.kafka_tools import kafka_tools
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -18,13 +18,13 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.connector import Pipeline
-from fixtures.provision import PROGRAM
+from fixtures.connector import ConnectorPipeline
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.watch.run.one_shot import SILENCE_SECONDS
 from outbox_pipeline.watch.sources.sampling import APPLICATION_NAME
+from support.harness import PROGRAM
 from support.strangers_host import StrangersHost
 from support.waiting import PATIENCE_SECONDS
 
@@ -42,7 +42,9 @@ def black_hole() -> Iterator[int]:
         yield server.getsockname()[1]
 
 
-def asked(pipeline: Pipeline, *arguments: str, **environ: str) -> tuple[float, dict[str, object], int]:
+def asked(
+    pipeline: ConnectorPipeline, *arguments: str, **environ: str
+) -> tuple[float, dict[str, object], int]:
     """Run a command as a user does; its seconds, its document, its exit code."""
     began = time.monotonic()
     done = subprocess.run(
@@ -50,7 +52,7 @@ def asked(pipeline: Pipeline, *arguments: str, **environ: str) -> tuple[float, d
         capture_output=True,
         text=True,
         check=False,
-        env={**pipeline.environ, "HOME": str(pipeline.file.parent), **environ},
+        env={**pipeline.variables, "HOME": str(pipeline.file.parent), **environ},
         timeout=120,
     )
     seconds = time.monotonic() - began
@@ -65,7 +67,7 @@ class Command:
     arguments: tuple[str, ...]
     seconds: float
 
-    def answers(self, pipeline: Pipeline, **environ: str) -> tuple[dict[str, object], int]:
+    def answers(self, pipeline: ConnectorPipeline, **environ: str) -> tuple[dict[str, object], int]:
         """Run it until it has once waited no longer than it may; fail when it never does."""
         for _ in range(ATTEMPTS):
             seconds, found, code = asked(pipeline, *self.arguments, **environ)
@@ -74,7 +76,7 @@ class Command:
         raise AssertionError(f"{self.arguments[0]} waited for a server that hangs")
 
 
-def measured(pipeline: Pipeline, *arguments: str) -> Command:
+def measured(pipeline: ConnectorPipeline, *arguments: str) -> Command:
     """Measure a command while every server answers."""
     return Command(arguments, asked(pipeline, *arguments)[0])
 
@@ -91,7 +93,7 @@ def unreachable(found: dict[str, object]) -> dict[str, str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("service", ["kafka", "connect", "postgres"])
 def test_status_reports_a_frozen_server_as_unreachable_without_hanging(
-    pipeline: Pipeline, stack: Stack, service: str
+    pipeline: ConnectorPipeline, stack: Stack, service: str
 ) -> None:
     pipeline.register()
     status = measured(pipeline, *STATUS)
@@ -102,34 +104,36 @@ def test_status_reports_a_frozen_server_as_unreachable_without_hanging(
 
 @pytest.mark.slow
 def test_status_reports_servers_that_never_respond_as_unreachable(
-    pipeline: Pipeline, black_hole: int
+    pipeline: ConnectorPipeline, black_hole: int
 ) -> None:
     status = measured(pipeline, *STATUS)
     text = pipeline.file.read_text()
-    text = text.replace(pipeline.environ["OUTBOX_KAFKA_BOOTSTRAP"], f"127.0.0.1:{black_hole}")
+    text = text.replace(pipeline.variables["OUTBOX_KAFKA_BOOTSTRAP"], f"127.0.0.1:{black_hole}")
     pipeline.file.write_text(
-        text.replace(pipeline.environ["OUTBOX_CONNECT_URL"], f"http://127.0.0.1:{black_hole}")
+        text.replace(pipeline.variables["OUTBOX_CONNECT_URL"], f"http://127.0.0.1:{black_hole}")
     )
-    pipeline.environ["PGPORT"] = str(black_hole)
+    pipeline.variables["PGPORT"] = str(black_hole)
     found, _ = status.answers(pipeline)
     assert set(unreachable(found)) == {"kafka", "connect", "postgres"}
     assert "no answer within" in unreachable(found)["postgres"]
 
 
 @pytest.mark.slow
-def test_status_does_not_report_a_high_latency_postgres_as_unreachable(pipeline: Pipeline) -> None:
+def test_status_does_not_report_a_high_latency_postgres_as_unreachable(pipeline: ConnectorPipeline) -> None:
     def delay(application: str, message: bytes) -> bool:
         time.sleep(0.15)
         return False
 
-    server = (pipeline.environ["PGHOST"], int(pipeline.environ["PGPORT"]))
+    server = (pipeline.variables["PGHOST"], int(pipeline.variables["PGPORT"]))
     with StrangersHost(server, silent_after=delay).listening() as distant:
         _, document, _ = asked(pipeline, *STATUS, PGPORT=str(distant.port))
     assert "postgres" not in unreachable(document)
 
 
 @pytest.mark.slow
-def test_status_reports_no_unreachable_server_after_its_own_process_was_suspended(pipeline: Pipeline) -> None:
+def test_status_reports_no_unreachable_server_after_its_own_process_was_suspended(
+    pipeline: ConnectorPipeline,
+) -> None:
     """The process is stopped in the middle of its first sample, for longer than that waits for a server."""
     started: Future[int] = Future()
     once = threading.Lock()
@@ -142,10 +146,10 @@ def test_status_reports_no_unreachable_server_after_its_own_process_was_suspende
             os.kill(started.result(), signal.SIGCONT)
         return False
 
-    server = (pipeline.environ["PGHOST"], int(pipeline.environ["PGPORT"]))
+    server = (pipeline.variables["PGHOST"], int(pipeline.variables["PGPORT"]))
     command = [str(PROGRAM), "-f", str(pipeline.file), "--json", *STATUS]
     with StrangersHost(server, silent_after=stop_the_process).listening() as host:
-        environ = {**pipeline.environ, "HOME": str(pipeline.file.parent), "PGPORT": str(host.port)}
+        environ = {**pipeline.variables, "HOME": str(pipeline.file.parent), "PGPORT": str(host.port)}
         with subprocess.Popen(command, stdout=subprocess.PIPE, env=environ) as process:
             started.set_result(process.pid)
             document = json.loads(process.communicate(timeout=PATIENCE_SECONDS)[0])
@@ -154,7 +158,9 @@ def test_status_reports_no_unreachable_server_after_its_own_process_was_suspende
 
 
 @pytest.mark.slow
-def test_slots_command_times_out_when_postgres_never_responds(pipeline: Pipeline, black_hole: int) -> None:
+def test_slots_command_times_out_when_postgres_never_responds(
+    pipeline: ConnectorPipeline, black_hole: int
+) -> None:
     slots = measured(pipeline, "slots")
     found, code = slots.answers(pipeline, PGPORT=str(black_hole))
     assert "no answer within" in str(found["error"])

@@ -17,7 +17,6 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import Pipeline
 from fixtures.stack import Database, Stack, in_use, run
 from local_stack.exports import variables
 from local_stack.instance import load
@@ -26,6 +25,7 @@ from outbox_connectors.definition_file import loading
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers.postgres import lsn
 from outbox_pipeline.watch.actions import heartbeat_sender
+from support.harness import Pipeline
 from support.waiting import PATIENCE_SECONDS, until
 
 ROOT = Path(__file__).parents[3]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from psycopg import sql
 
-from fixtures.provision import Pipeline
 from outbox_pipeline.servers.state.relay_names import RelayNames
+from support.harness import Pipeline
 
 
 def test_status_shows_the_relay_backlog_as_unknown_if_its_outbox_index_is_missing(

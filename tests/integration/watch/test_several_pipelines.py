@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from fixtures.provision import Answer, Pipeline, overlaid, run_outboxctl
 from fixtures.stack import Database
 from local_stack.processes import raise_file_limit
 from outbox_connectors.errors import ExitCode
+from support.harness import Answer, Pipeline, overlaid, run_outboxctl
 from support.served_watch import served_watch
 from support.waiting import until
 

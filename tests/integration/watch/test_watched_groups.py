@@ -17,13 +17,13 @@ from psycopg.conninfo import make_conninfo
 
 import outbox_consumers
 from fixtures.consumer import running
-from fixtures.provision import PASSWORD, overlaid, run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
 from fixtures.stack import Database, Stack
 from outbox_consumers import inbox_script
 from outbox_pipeline import outbox
 from outbox_pipeline.provision import monitoring
 from outbox_pipeline.watch.sources.kafka import KafkaSource
+from support.harness import PASSWORD, overlaid, run_outboxctl
 from support.inbox_rows import add_dead_letters
 from support.waiting import until
 

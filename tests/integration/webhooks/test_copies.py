@@ -9,13 +9,13 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import run_outboxctl
 from fixtures.stack import Database
 from fixtures.webhooks import Hooks
 from outbox_connectors.errors import Refused
 from outbox_consumers.webhooks import Endpoints
 from support.backups import backups_of
 from support.database_copies import physical_copy
+from support.harness import run_outboxctl
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 

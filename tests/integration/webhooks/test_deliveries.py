@@ -18,10 +18,10 @@ import pytest
 from standardwebhooks import Webhook
 
 from fixtures.consumer import Bench
-from fixtures.provision import PROGRAM
 from fixtures.webhooks import OTHER_SECRET, POLICY, SECRET, Hooks
 from outbox_consumers.webhooks import Endpoints, InvalidSignature, verify
 from outbox_consumers.webhooks.delivery_policy import ABOUT_A_DAY, TOTAL_LIMIT
+from support.harness import PROGRAM
 from support.waiting import PATIENCE_SECONDS, until
 from support.webhook_receivers import response
 

@@ -19,10 +19,10 @@ import psutil
 import psycopg
 import pytest
 
-from fixtures.provision import PROGRAM
 from fixtures.webhooks import SECRET, Hooks
 from outbox_consumers import claim
 from outbox_consumers.webhooks import verify
+from support.harness import PROGRAM
 from support.run_length import SEED, sized
 from support.waiting import PATIENCE_SECONDS, until
 from support.webhook_receivers import Received, Response

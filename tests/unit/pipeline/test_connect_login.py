@@ -11,10 +11,10 @@ from threading import Thread
 
 import pytest
 
-from fixtures.provision import Answer, run_outboxctl
 from outbox_connectors.definition import Connect, ConnectAuth
 from outbox_connectors.definition_file import connect_login
 from outbox_connectors.shared.text.masking import Secret
+from support.harness import Answer, run_outboxctl
 
 BASIC = "Basic " + base64.b64encode(b"ann:hunter@2").decode()
 WITH_URL = [

@@ -14,8 +14,8 @@ import pytest
 import yaml
 from psycopg.conninfo import conninfo_to_dict
 
-from fixtures.provision import Answer, run_outboxctl
 from outbox_connectors.definition_file import loading
+from support.harness import Answer, run_outboxctl
 from support.pages import ROOT
 
 

@@ -13,8 +13,8 @@ import jsonschema
 import pytest
 import yaml
 
-from fixtures.provision import PROGRAM, run_outboxctl
 from outbox_consumers import Event
+from support.harness import PROGRAM, run_outboxctl
 
 
 def test_definition_created_by_init_references_the_schema_file_it_writes(tmp_path: Path) -> None:

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from fixtures.provision import run_outboxctl
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError
+from support.harness import run_outboxctl
 
 FILES = {
     "register.sh": 'curl -X POST $URL/connectors -d \'{"name": "a"}\'\n',

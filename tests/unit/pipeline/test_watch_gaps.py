@@ -10,7 +10,6 @@ from unittest import mock
 
 import pytest
 
-from fixtures.provision import run_outboxctl
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
@@ -29,6 +28,7 @@ from outbox_pipeline.watch.run.gap_memory import GapMemory, present_gaps
 from outbox_pipeline.watch.sources.sample import GapTable, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Verdict
+from support.harness import run_outboxctl
 from support.watch_samples import (
     HEALTHY,
     MIB,
