@@ -24,11 +24,11 @@ from confluent_kafka.admin import (
 from psycopg import sql
 
 from fixtures.pipeline_under_watch import Scene
-from outbox_connectors.findings import NextStep
 from outbox_pipeline import outbox
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.watch.rules.failure_causes import FailureCause
+from support.harness import next_step_of
 from support.kafka_admin import administrator
 from support.kafka_tools import kafka_tools
 from support.waiting import until
@@ -191,11 +191,11 @@ def test_running_the_printed_fix_gets_a_failed_connector_task_running_again(scen
     assert until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
     broken.do(scene)
     found = failed(scene, broken.write)
-    print(name, found["verdict"], "|", found["cause"], "|", NextStep(**found["next_step"]).command_line)
+    print(name, found["verdict"], "|", found["cause"], "|", next_step_of(found).command_line)
     assert found["verdict"] == "task_failed"
     assert found["evidence"]["failure"] == broken.failure.value
     assert broken.says in found["cause"]
-    follow(scene, NextStep(**found["next_step"]).command_line)
+    follow(scene, next_step_of(found).command_line)
     runs_and_delivers(scene)
 
 
@@ -204,12 +204,12 @@ def test_the_printed_acl_command_fixes_a_missing_topic_permission(scene: Scene) 
     refuse_topic(scene)
     try:
         found = failed(scene)
-        print(found["cause"], "|", NextStep(**found["next_step"]).command_line)
+        print(found["cause"], "|", next_step_of(found).command_line)
         assert found["evidence"]["failure"] == FailureCause.TOPIC_RIGHT.value
         assert scene.definition.kafka.topic_of("order") in found["cause"]
-        unset = follow(scene, NextStep(**found["next_step"]).command_line, check=False)
+        unset = follow(scene, next_step_of(found).command_line, check=False)
         assert "CONNECT_USER" in unset.stderr, "nothing is granted to a user whom nobody has named"
-        follow(scene, NextStep(**found["next_step"]).command_line, CONNECT_USER="ANONYMOUS")
+        follow(scene, next_step_of(found).command_line, CONNECT_USER="ANONYMOUS")
         until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
     finally:
         allow_topics(scene)

@@ -23,7 +23,9 @@ from psycopg.rows import TupleRow
 from fixtures.stack import Database
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file.loading import load, loads
+from outbox_connectors.findings import NextStep
 from outbox_connectors.shared.service.signals import Interruption
+from outbox_connectors.shared.text.shell import Command
 from outbox_pipeline import cli
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.servers import postgres
@@ -76,6 +78,12 @@ class Answer:
     def document(self) -> dict[str, Any]:
         found: dict[str, Any] = json.loads(self.out)
         return found
+
+
+def next_step_of(finding: Mapping[str, Any]) -> NextStep:
+    """Read the next step of a finding or a status from its JSON."""
+    step = finding["next_step"]
+    return NextStep(step["advice"], tuple(Command((line,)) for line in step["commands"]))
 
 
 def run_outboxctl(arguments: list[str], secrets: tuple[str, ...]) -> Answer:

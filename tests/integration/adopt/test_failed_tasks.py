@@ -14,6 +14,7 @@ from fixtures.pooler import pgbouncer
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
 from outbox_pipeline.watch.rules.failure_causes import FailureCause
+from support.harness import next_step_of
 from support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -33,7 +34,7 @@ def await_failure(existing: ExistingOutbox, cause: FailureCause) -> NextStep:
     ).document()
     assert status["verdict"] == "task_failed"
     assert status["evidence"]["failure"] == cause
-    return NextStep(**status["next_step"])
+    return next_step_of(status)
 
 
 def follow(existing: ExistingOutbox, step: NextStep) -> None:

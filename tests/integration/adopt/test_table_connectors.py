@@ -17,9 +17,9 @@ from fixtures.existing_outbox import ExistingOutbox, tables_connector
 from fixtures.verdicts import QUICK
 from outbox_connectors.connector.record_format import JSON_CONVERTER
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.findings import NextStep
 from outbox_pipeline.cli import status
 from support.free_port import free_port
+from support.harness import next_step_of
 from support.pages import ROOT, blocks, read
 from support.served_watch import served_watch
 from support.waiting import until
@@ -103,7 +103,7 @@ def readme_commands() -> list[str]:
 def first_commands() -> list[str]:
     """Return the read-only commands that README and guide suggest to somebody who only runs Debezium."""
     _, of_readme = readme_commands()
-    return [of_readme, *blocks(read("how-to/watch-debezium"))[0].commands()]
+    return [of_readme, *blocks(read("how-to/existing/watch-debezium"))[0].commands()]
 
 
 def test_readme_command_registers_a_working_connector(existing: ExistingOutbox) -> None:
@@ -168,7 +168,7 @@ def test_status_diagnoses_each_state_of_a_connector_for_ordinary_tables(existing
 
 def take_a_new_snapshot(existing: ExistingOutbox, config: dict[str, str]) -> None:
     name = existing.name
-    stop, *others = blocks(read("how-to/watch-debezium").replace("inventory", name))[2].commands()
+    stop, *others = blocks(read("how-to/existing/watch-debezium").replace("inventory", name))[2].commands()
     existing.run(*stop.split()[1:])
     existing.client.put_config(name, config)
     refused = existing.run("--connector", name, "connectors", "resume", exits=ExitCode.REFUSED).err
@@ -189,7 +189,7 @@ def take_a_new_snapshot(existing: ExistingOutbox, config: dict[str, str]) -> Non
 
     until(arrived, "the row that was written in the gap")
     assert "did not exist" in expect(existing, "events_missing")["cause"]
-    (accept,) = blocks(read("how-to/watch-debezium").replace("inventory", name))[3].commands()
+    (accept,) = blocks(read("how-to/existing/watch-debezium").replace("inventory", name))[3].commands()
     existing.run(*shlex.split(accept)[1:], "--yes")
     assert "events_missing" not in json.dumps(look(existing, "status"))
 
@@ -217,7 +217,7 @@ def test_fixes_suggested_by_doctor_work_for_a_connector_of_ordinary_tables(exist
 
     def remedies() -> dict[str, str]:
         return {
-            one["code"]: str(NextStep(**one["next_step"]))
+            one["code"]: str(next_step_of(one))
             for one in look(existing, "doctor")["findings"]
             if one["code"] in ours
         }

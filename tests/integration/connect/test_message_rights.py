@@ -10,11 +10,10 @@ from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
 from fixtures.stack import Database, Stack
-from outbox_connectors.findings import NextStep
 from outbox_pipeline import live_pipeline, outbox, provision
 from outbox_pipeline.provision import message_rights
 from outbox_pipeline.servers.plan import ObjectPlan, State
-from support.harness import PASSWORD, Pipeline, Site
+from support.harness import PASSWORD, Pipeline, Site, next_step_of
 from support.waiting import until
 
 pytestmark = pytest.mark.matrix
@@ -142,7 +141,7 @@ def test_recover_skips_an_oversized_logical_message_that_fails_the_task(
     status = pipeline.run("--json", "status").document()
     assert status["verdict"] == "task_failed"
     assert "is too large" in status["cause"]
-    assert "recover" in NextStep(**status["next_step"]).command_line
+    assert "recover" in next_step_of(status).command_line
     dry = pipeline.run("--json", "recover", "--dry-run")
     assert dry.code == 0, dry.err
     assert (dry.document()["code"], dry.document()["broken"]) == ("task_failed", True)

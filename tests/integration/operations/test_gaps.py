@@ -15,14 +15,13 @@ import pytest
 from psycopg import sql
 
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.findings import NextStep
 from outbox_pipeline import live_pipeline, outbox
 from outbox_pipeline.auditing import audit
 from outbox_pipeline.auditing.audit import AuditReport
 from outbox_pipeline.servers.state import gap_table
 from outbox_pipeline.servers.state.gap_table import Gap
 from support.erasing import DISABLE_TRIGGER
-from support.harness import Pipeline, run_outboxctl
+from support.harness import Pipeline, next_step_of, run_outboxctl
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow]
@@ -125,7 +124,7 @@ def test_events_lost_while_the_publication_was_dropped_are_reported_and_recovere
         assert "in any topic" in pipeline.run("plan").err
         plan = pipeline.run("--json", "recover", "--dry-run").document()
         assert (plan["code"], plan["broken"]) == ("events_missing", False)
-        follow(pipeline, NextStep(**found["next_step"]).command_line)
+        follow(pipeline, next_step_of(found).command_line)
         assert "events_missing" not in keys(status(pipeline))
     report = books(pipeline)
     assert (report.written, report.missing, report.duplicated) == (written[0], 0, 0)
@@ -143,7 +142,7 @@ def test_the_suggested_command_recovers_all_events_when_the_publication_is_missi
         written_rows(pipeline, written, 30)
         found = status(pipeline)
         assert found["verdict"] == "publication_missing"
-        follow(pipeline, NextStep(**found["next_step"]).command_line)
+        follow(pipeline, next_step_of(found).command_line)
         assert "events_missing" not in keys(status(pipeline))
     assert books(pipeline).missing == 0
     assert gaps(pipeline) == ()
@@ -253,7 +252,7 @@ def test_a_lost_event_without_an_outbox_row_is_reported_until_an_operator_accept
     shown = status(pipeline)
     assert shown["verdict"] == "events_missing"
 
-    follow(pipeline, NextStep(**shown["next_step"]).command_line)
+    follow(pipeline, next_step_of(shown).command_line)
     assert pipeline.run("audit").code == ExitCode.OK
     until(lambda: status(pipeline)["verdict"] == "unverified", "the best verdict")
 
@@ -274,7 +273,7 @@ def test_enabling_delete_protection_during_an_outage_does_not_hide_possible_even
         shown = status(pipeline)
         assert shown["verdict"] == "events_missing"
         assert pipeline.run("audit").code == ExitCode.WARNING
-        follow(pipeline, NextStep(**shown["next_step"]).command_line)
+        follow(pipeline, next_step_of(shown).command_line)
 
         lose_slot(pipeline)
         add(conn, 4)

@@ -15,12 +15,11 @@ import pytest
 
 from fixtures.rabbitmq import EXCHANGE, QUEUE, ToRabbitMQ, processes_of
 from local_stack.processes import started
-from outbox_connectors.findings import NextStep
 from outbox_consumers import claim
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox
 from outbox_pipeline.servers import time_limits
-from support.harness import Site
+from support.harness import Site, next_step_of
 from support.relay_memory import LARGEST, peak_megabytes, write_backlog
 from support.run_length import sized
 from support.waiting import until
@@ -51,7 +50,7 @@ def test_unroutable_rabbitmq_events_are_dead_letters_until_a_queue_is_bound(to_r
     audit = site.run("--json", "audit", "--settle", "0")
     assert (audit.code, audit.document()["delivered"], audit.document()["missing_count"]) == (5, 1000, 12)
 
-    step = NextStep(**site.await_verdict("events_unroutable")["next_step"]).command_line
+    step = next_step_of(site.await_verdict("events_unroutable")).command_line
     assert "'payment'" in site.run(*step.split()[3:]).out
     site.bind("payment")
     assert site.run("dead-letters", "outbox", "retry", "--all").code == 0
@@ -198,7 +197,7 @@ def test_the_relay_keeps_rows_in_the_outbox_until_a_rabbitmq_memory_alarm_ends(
     with site.relaying() as lines:
         site.tool("rabbitmqctl", "set_vm_memory_high_watermark", "0")
         try:
-            step = NextStep(**site.await_verdict("rabbitmq_blocked")["next_step"]).command_line
+            step = next_step_of(site.await_verdict("rabbitmq_blocked")).command_line
             site.write(100)
             await_line(lines, "blocks publishers: low on memory")
             assert "Memory alarm" in site.tool(*step.split())
