@@ -51,6 +51,13 @@ jobs:
           java-version: "21"
           cache: maven
       - run: .ci/run ${{ matrix.target }} PART=${{ matrix.part }}
+      # The release workflow attaches these to the release.
+      - uses: actions/upload-artifact@330a01c490aca151604b8cf639adc76d48f6c5d4 # v5.0.0
+        with:
+          name: results-${{ matrix.part || 'quick' }}
+          path: .stack/test-logs/*.xml
+          include-hidden-files: true
+          if-no-files-found: error
       - if: failure()
         uses: actions/upload-artifact@330a01c490aca151604b8cf639adc76d48f6c5d4 # v5.0.0
         with:
@@ -79,7 +86,7 @@ jobs:
       - run: .ci/run install
       - run: scripts/try-pythons
 
-  # This job has not run yet, so it does not hold up a release. Remove continue-on-error once it has passed.
+  # Releases are qualified on Linux (docs/reference/versions.md), so a failure here does not hold one up.
   macos:
     runs-on: macos-15
     continue-on-error: true

@@ -199,7 +199,7 @@ class ConnectorLogin:
     database: str = key(types.IDENTIFIER, None, "Database that holds the outbox.")
     user: str = key(types.IDENTIFIER, None,
         "Role that Connect logs in as. apply creates it with LOGIN, REPLICATION and SELECT on the outbox. "
-        "A role with REPLICATION can read all data on the server: see docs/how-to/secure.md.")
+        "A role with REPLICATION can read all data on the server: see docs/how-to/deploy/secure.md.")
     password: str = key(types.REFERENCE, None,
         "Reference that Connect resolves on its worker: ${env:VARIABLE} or ${file:/path:key}. A literal "
         "password is rejected, because Connect's REST API would show it. Required unless there is a client "
@@ -427,7 +427,8 @@ class Connect:
     managed_by: ManagedBy = key(types.one_of(ManagedBy), "outboxctl",
         "Who registers the connector: outboxctl, operator (such as Strimzi) or external (such as MSK "
         "Connect). With operator, `outboxctl plan` shows differences, but `outboxctl apply` does not change "
-        "the connector. With external, connect.url is never contacted: see docs/how-to/managed-connect.md.")
+        "the connector. With external, connect.url is never contacted: see "
+        "docs/how-to/deploy/managed-connect.md.")
 
     @property
     def unknown_properties(self) -> list[str]:

@@ -1,5 +1,5 @@
 # The maintenance: it creates the coming daily partitions and prunes delivered rows.
-# Use a role without CREATEROLE and REPLICATION, such as shop_prune in docs/how-to/secure.md.
+# Use a role without CREATEROLE and REPLICATION, such as shop_prune in docs/how-to/deploy/secure.md.
 apiVersion: batch/v1
 kind: CronJob
 metadata:

@@ -92,9 +92,8 @@ def generated(stored: str) -> dict[Path, str]:
         raise ValueError("a run with so few rounds means nothing, and does not belong on the page")
     figures = _pooled(runs)
     blocks = {
-        "main": summary.main_table(figures),
         "summary": summary.full_table(figures),
-        "origin": "\n\n".join(map(_origin, runs)) or NO_RUN,
+        "origin": "\n".join(map(_origin, runs)) or NO_RUN,
         "goals": _goals(runs) if runs else NO_RUN,
         "growth": summary.growth_table(figures) or NO_RUN,
         "sizing": _sizing(figures),
@@ -127,7 +126,7 @@ def _pooled(runs: Iterable[Run]) -> Figures:
 
 def _origin(run: Run) -> str:
     size = "the full size" if run.scale == 1 else f"{run.scale:g} times the full size"
-    text = f"Measured on {run.day} on {run.cores} cores by `{run.command}`, at {size}."
+    text = f"- Measured on {run.day} on {run.cores} cores by `{run.command}`, at {size}."
     if any(figure.work == connector.BACKLOG for figure in run.figures):
         timed = round(effect.RATES[0] * effect.SECONDS[0] * run.scale)
         text += (

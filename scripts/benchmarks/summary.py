@@ -84,31 +84,12 @@ ROWS = (
     BACKLOG,
     SummaryRow("a backlog by relay", relay.BACKLOG, (relay.LOOP,)),
     *map(_distant, HANDLERS_AND_JOBS),
+    *(replace(row, label=f"{row.label}, database on loopback") for row in (CONCURRENT, BATCHES)),
     KEEPING_UP,
     SummaryRow("the longest wait in a rolling restart", restart.WAIT, (restart.KAFKAS_DEFAULT,)),
     SummaryRow("a transaction with `outbox.add`", writer.TIME[1], (writer.BY_HAND, writer.NO_EVENT)),
 )
-# Each with a label that needs no context, and a text with a place for each of its references.
-MAIN_ROWS = (
-    (
-        EFFECT,
-        f"commit to a batch handler's effect, 99th percentile at {effect.RATES[0]} events/s",
-        "{} for a dual write, which can lose events",
-    ),
-    (CONNECTOR, "commit to Kafka, 99th percentile", "{} for Debezium tuned by hand, {} for its defaults"),
-    (BACKLOG, "publishing a backlog", "{} for Debezium tuned by hand"),
-    (
-        KEEPING_UP,
-        f"Kafka to a handler's effect at {steady.RATE} events/s, median, with the database at 1 ms",
-        "{} for a hand-written loop with an inbox",
-    ),
-)
-# These follow at both distances, each beside what somebody would write instead.
-MAIN_HANDLERS = (
-    (CONCURRENT, "FastStream with an inbox"),
-    (BATCHES, "a hand-written loop over batches, with an inbox"),
-)
-# The README has a single figure in each cell.
+# Each with a label that needs no context, and a text with a place for its one reference.
 README_ROWS = (
     (
         replace(CONNECTOR, references=(connector.TUNED,)),
@@ -121,7 +102,6 @@ README_ROWS = (
         for row in (ONE_AT_A_TIME, CONCURRENT, LOOPING)
     ),
 )
-MAIN_HEADER = ("what is measured", "outbox-pipeline", "compared with")
 
 
 def full_table(figures: Figures) -> str:
@@ -139,30 +119,17 @@ def full_table(figures: Figures) -> str:
     return table(("work", "ours", "compared with", "ratio"), cells)
 
 
-def main_table(figures: Figures) -> str:
-    """Render the main figures, or nothing unless all of them are measured."""
-    cells = _compared(MAIN_ROWS, figures)
-    if not cells:
-        return ""
-
-    for row, instead in MAIN_HANDLERS:
-        both = _distant(row), row
-        if not all(_is_measured(one, figures) for one in both):
-            return ""
-
-        ours, theirs = (
-            " and ".join(number(median(figures[one.work][name].rounds)) for one in both) + f" {row.work.unit}"
-            for name in (row.variant, *row.references)
-        )
-        label = f"a backlog with {row.label}, the database 1 ms away and on loopback"
-        cells.append((label, f"**{ours}**", f"{theirs} for {instead}"))
-    return table(MAIN_HEADER, cells)
-
-
 def readme_table(figures: Figures) -> str:
     """Render the figures of the README, or nothing unless all of them are measured."""
-    cells = _compared(README_ROWS, figures)
-    return table(MAIN_HEADER, cells) if cells else ""
+    cells = []
+    for row, label, compared_with in README_ROWS:
+        if not _is_measured(row, figures):
+            return ""
+
+        by_variant = figures[row.work]
+        references = [_median(by_variant[name]) for name in row.references]
+        cells.append((label, f"**{_median(by_variant[row.variant])}**", compared_with.format(*references)))
+    return table(("what is measured", "outbox-pipeline", "compared with"), cells)
 
 
 def growth_table(figures: Figures) -> str:
@@ -188,19 +155,6 @@ def growth_table(figures: Figures) -> str:
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Render a table in Markdown."""
     return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
-
-
-def _compared(rows: Sequence[tuple[SummaryRow, str, str]], figures: Figures) -> list[tuple[str, str, str]]:
-    """Return the cells of the rows, or none unless all rows are measured."""
-    cells = []
-    for row, label, compared_with in rows:
-        if not _is_measured(row, figures):
-            return []
-
-        by_variant = figures[row.work]
-        references = [_median(by_variant[name]) for name in row.references]
-        cells.append((label, f"**{_median(by_variant[row.variant])}**", compared_with.format(*references)))
-    return cells
 
 
 def _is_measured(row: SummaryRow, figures: Figures) -> bool:

@@ -10,7 +10,7 @@ INDEX = Path(__file__).parents[2] / "docs" / "how-to" / "index.md"
 
 
 def groups() -> dict[str, list[str]]:
-    """Return for each heading of the index the pages that begin its list items, such as "how-to/consume"."""
+    """Return for each heading of the index the pages that begin its list items, such as "tutorial"."""
     pages_by_heading = {}
     for section in INDEX.read_text("utf-8").split("\n## ")[1:]:
         heading, _, text = section.partition("\n")

@@ -30,7 +30,7 @@ class Acl:
     name: str
 
 
-# What the worker needs for itself, and for the connector of the pipeline in docs/how-to/secure.md.
+# What the worker needs for itself, and for the connector of the pipeline in docs/how-to/deploy/secure.md.
 WORKER_ACLS = frozenset(
     {
         Acl("READ", "GROUP", "outbox-connect"),

@@ -34,7 +34,7 @@ def variables(instance: Instance) -> dict[str, str]:
 
 
 def _secured_variables(instance: Instance) -> dict[str, str]:
-    """Return the further variables that docs/how-to/secure.md uses."""
+    """Return the further variables that docs/how-to/deploy/secure.md uses."""
     passwords = instance.passwords()
     return {
         **{f"PG{name.upper()}": value for name, value in tls_settings(instance).items()},

@@ -14,7 +14,6 @@ from typing import Any
 from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 _RELATIVE = r"(?![a-z]+:|#)"
-_FROM_A_CLONE = re.compile(r"The package is not on PyPI yet, so \[install it\](\S+) from a clone")
 _CODE_BLOCK = re.compile(r"(^```.*?^```$)", re.M | re.S)
 _IMAGE = re.compile(rf"!\[([^\]]*)\]\({_RELATIVE}([^)\s]+)\)")
 _HTML_IMAGE = re.compile(rf'<img([^>]*) src="{_RELATIVE}([^"]+)"([^>]*)>')
@@ -26,7 +25,7 @@ def description(readme: str, repository: str | None, tag: str) -> str:
 
     It installs the package by its name instead of from a clone. Code blocks stay as they are.
     """
-    readme = _FROM_A_CLONE.sub(r"[Install the package]\1", readme)
+    readme = readme.replace("**Install** it from a clone", "**Install** it")
     readme = readme.replace('pip install ".[', 'pip install "outbox-pipeline[')
 
     parts = _CODE_BLOCK.split(readme)

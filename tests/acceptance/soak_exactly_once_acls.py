@@ -22,7 +22,7 @@ STACK = "test-secured-exactly-once"
 
 @pytest.fixture
 def shop(tmp_path: Path) -> Iterator[secured.SecuredShop]:
-    """The pipeline of docs/how-to/secure.md, with a connector whose name no ACL knows."""
+    """The pipeline of docs/how-to/deploy/secure.md, with a connector whose name no ACL knows."""
     try:
         run(STACK, "up", "--secured", "--exactly-once")
         instance = load(Layout(), STACK)

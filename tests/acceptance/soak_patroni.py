@@ -28,7 +28,7 @@ def predicted_losses(scene: Scene) -> list[str]:
 
 def guides_command(scene: Scene, setting: str) -> str:
     """Return the command of the guide that changes `setting`, with the names of this pipeline."""
-    blocks = pages.blocks(pages.read("how-to/fail-over"))
+    blocks = pages.blocks(pages.read("how-to/change/fail-over"))
     (command,) = [
         line for block in blocks if block.language == "sh" for line in block.commands() if setting in line
     ]
@@ -41,7 +41,7 @@ def await_copy(scene: Scene, cluster: PatroniCluster) -> None:
     """Remove the standby's own slot as the guide says, and wait until PostgreSQL has copied the primary's."""
     port = str(cluster.postgres_port(cluster.await_standby()))
     with psycopg.connect(scene.stack.conninfo(scene.database, port=port), autocommit=True) as standby:
-        standby.execute(pages.code("how-to/fail-over", "sql")[0].encode())
+        standby.execute(pages.code("how-to/change/fail-over", "sql")[0].encode())
 
     def is_copied() -> bool:
         answer = scene.outboxctl("--json", "failover-check", "--standby", f"port={port}")

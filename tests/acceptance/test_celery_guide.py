@@ -28,7 +28,7 @@ from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.needs("rabbitmq")
 
-PAGE = "how-to/celery"
+PAGE = "how-to/consume/celery"
 TASK = "invoice-task"
 CELERY_APP = """
 import os

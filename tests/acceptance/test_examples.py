@@ -56,7 +56,9 @@ def test_example_services_need_at_most_25_lines_of_outbox_code(example: str) -> 
 @pytest.mark.parametrize("example", example_services.NAMES)
 def test_python_code_in_each_framework_guide_matches_its_example_project(example: str) -> None:
     shown = {
-        line.strip() for block in pages.code(f"how-to/{example}", "python") for line in block.splitlines()
+        line.strip()
+        for block in pages.code(f"how-to/start/{example}", "python")
+        for line in block.splitlines()
     }
     assert shown - {line for path in python_files(example) for line in code_lines(path)} == {""}
 
@@ -85,7 +87,7 @@ def answers(client: httpx.Client) -> bool:
 
 def blocks_of_guide(example: str) -> tuple[pages.CodeBlock, pages.CodeBlock]:
     """Return the commands that start the servers, and those that run the service."""
-    blocks = pages.blocks(pages.read(f"how-to/{example}"))
+    blocks = pages.blocks(pages.read(f"how-to/start/{example}"))
     start, run = (block for block in blocks if block.mark == "tested by tests/acceptance/test_examples.py")
     return start, run
 

@@ -23,7 +23,7 @@ from support.example_services import ExampleService
 from support.free_port import free_port
 from support.waiting import PATIENCE_SECONDS, until
 
-PAGE = "how-to/flask"
+PAGE = "how-to/start/flask"
 
 
 class Reader:

@@ -76,7 +76,7 @@ def test_managed_connect_guide_sets_up_a_pipeline_and_recovers_a_lost_slot(
     stack: Stack, database: Database, tmp_path: Path
 ) -> None:
     name = database.name  # `init` names the database after the pipeline
-    guide = pages.read("how-to/managed-connect").replace("shop", name)
+    guide = pages.read("how-to/deploy/managed-connect").replace("shop", name)
     _, create, start, recover, restart, adopt, *_ = guide.split("\n## ")
     reader = ReaderTerminal(tmp_path)
     with connector_service(database) as service:

@@ -21,6 +21,8 @@ from support.pages import ROOT
 PROGRAM = (ROOT / "examples" / "first_event.py").read_text("utf-8")
 MARK = "tested by tests/acceptance/test_quick_start.py"
 START = ["outboxctl init shop --compose", "docker compose up --wait", "outboxctl apply"]
+SEND = """outboxctl send customer 7 CustomerJoined '{"plan": "free"}'"""
+TAIL = "outboxctl tail --from-beginning --max 1"
 RUN = "python first_event.py"
 # It may warn that the consumer has ended, but must not be critical.
 STATUS = "outboxctl status || [ $? = 4 ]"
@@ -33,9 +35,13 @@ def commands_of(page: str) -> list[str]:
     return [command.partition("#")[0].strip() for block in marked for command in block.commands()]
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/quick-start.md"])
-def test_readme_and_quick_start_show_the_commands_and_program_that_are_tested(page: str) -> None:
-    assert commands_of(page)[:4] == [*START, RUN]
+@pytest.mark.parametrize(
+    ("page", "commands"), [("README.md", [*START, SEND, TAIL, RUN]), ("docs/quick-start.md", [*START, RUN])]
+)
+def test_readme_and_quick_start_show_the_commands_and_program_that_are_tested(
+    page: str, commands: list[str]
+) -> None:
+    assert commands_of(page)[: len(commands)] == commands
     assert f"```python\n{PROGRAM}```" in (ROOT / page).read_text("utf-8")
     assert PROGRAM.count("\n") <= 26
 
@@ -67,8 +73,9 @@ def test_quick_start_works_on_docker_with_only_the_wheel_installed(
     with terminal_with_docker(folder) as terminal:
         install_wheel(tmp_path / "venv")
         terminal.environ["PATH"] = f"{tmp_path / 'venv' / 'bin'}{os.pathsep}{os.environ['PATH']}"
-        for command in (*START, STATUS):
+        for command in (*START, STATUS, SEND):
             terminal.run(command)
+        assert "CustomerJoined" in terminal.run(TAIL)
         (folder / "first_event.py").write_text(PROGRAM, "utf-8")
         assert terminal.run(RUN) == "invoice for order 1: 99\n"
         for command in commands[4:-1]:
@@ -106,6 +113,8 @@ def test_quick_start_program_creates_invoices_on_the_local_test_servers(
     service.run(f"{outboxctl} init {database.name} --compose")
     try:
         service.run(f"{outboxctl} apply --no-wait")
+        service.run(SEND.replace("outboxctl", outboxctl))
+        assert "CustomerJoined" in service.run(TAIL.replace("outboxctl", outboxctl))
         assert [service.run(RUN) for _ in range(2)] == [f"invoice for order {n}: 99\n" for n in (1, 2)]
     finally:
         service.run(f"{outboxctl} destroy --yes --data")

@@ -1,4 +1,4 @@
-"""The read model of docs/how-to/read-model.md equals its source after a load and after each rebuild."""
+"""The read model of docs/how-to/consume/read-model.md equals its source after a load and each rebuild."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-PAGE = "how-to/read-model"
+PAGE = "how-to/consume/read-model"
 STATES, PSYCOPG, SQLALCHEMY, DJANGO, SEARCH = pages.code(PAGE, "python")
 SOURCE_TABLES, COPY_TABLES = pages.code(PAGE, "sql")
 REBUILD, AWAIT_SECOND = pages.code(PAGE, "sh")

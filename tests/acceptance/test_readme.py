@@ -79,10 +79,17 @@ def test_shell_commands_in_the_documentation_run_as_written(
     assert run.returncode == 0, f"{run.stdout[-1500:]}\n{run.stderr[-3000:]}"
 
 
-def test_readme_introduction_has_the_key_examples_in_under_150_lines() -> None:
-    """The promise with its limit, the three uses, a slot's output, the comparison and the figures."""
-    case = (ROOT / "README.md").read_text("utf-8").split("\n## What is in it")[0]
-    assert case.count("\n") < 150
-    assert [block.language for block in pages.blocks(case)] == ["sh", "python", "sh", "sh", "text", "python"]
-    for part in ("exactly once", "its PostgreSQL", "your own code", "<!-- measured: readme -->"):
-        assert part in case
+def test_first_screen_of_the_readme_has_the_commands_to_install_run_and_test() -> None:
+    screen = "\n".join((ROOT / "README.md").read_text("utf-8").splitlines()[:35])
+    install, run, test = (block.text for block in pages.blocks(screen))
+    assert "pip install" in install
+    assert "docker compose up" in run
+    assert "make test" in test
+
+
+def test_readme_has_the_key_examples_and_then_limits_figures_and_pages_in_under_220_lines() -> None:
+    readme = (ROOT / "README.md").read_text("utf-8")
+    assert readme.count("\n") < 220
+    parts = ("exactly once", "outbox.add", "register", "claim(", "your own code", "its PostgreSQL")
+    places = [readme.index(part) for part in (*parts, "<!-- measured: readme -->", "## Documentation")]
+    assert places == sorted(places)

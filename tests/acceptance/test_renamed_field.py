@@ -91,12 +91,14 @@ def configure(service: ExampleService, sentry_dsn: str) -> None:
     login = {key.upper(): value for key, value in conninfo_to_dict(service.database.conninfo).items()}
     login["NAME"] = login.pop("DBNAME")
     append(service.folder / "config/settings.py", SETTINGS.format(login=login, sentry_dsn=sentry_dsn))
-    (recipe,) = (block for block in pages.code("how-to/middleware", "python") if "sentry_sdk" in block)
+    (recipe,) = (
+        block for block in pages.code("how-to/consume/middleware", "python") if "sentry_sdk" in block
+    )
     append(service.folder / "orders/billing.py", recipe.replace("@app.", "@billing."))
 
 
 def check(service: ExampleService, exit_code: int) -> str:
-    (command,) = commands_of("how-to/django-admin")
+    (command,) = commands_of("how-to/consume/django-admin")
     done = subprocess.run(
         command.split(), cwd=service.folder, env=service.environ, capture_output=True, text=True, check=False
     )
@@ -114,7 +116,7 @@ def answers(client: httpx.Client) -> bool:
 def open_shop(service: ExampleService) -> Iterator[httpx.Client]:
     """Run the web server and the relay, but no consumer."""
     port = free_port()
-    init, relay, _ = commands_of("how-to/django")
+    init, relay, _ = commands_of("how-to/start/django")
     service.run("python manage.py migrate")
     service.run("python manage.py createsuperuser --no-input --username ada --email ada@example.com")
     service.run(init)
@@ -209,7 +211,7 @@ def test_dead_letters_caused_by_a_renamed_field_can_be_retried_in_the_django_adm
             error = event["exception"]["values"][-1]
             assert "$.amount" in error["value"]
             assert error["stacktrace"]["frames"]
-        listed = service.run(commands_of("how-to/django")[-1])
+        listed = service.run(commands_of("how-to/start/django")[-1])
         assert [event_id for event_id in ids if event_id not in listed] == []
 
         admin = AdminBrowser(stack.enter_context(browser_tab()))

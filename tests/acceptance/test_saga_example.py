@@ -83,7 +83,7 @@ def test_the_example_and_the_commands_of_the_guides_work(example: Example) -> No
     printed = example.service.run("python run.py").splitlines()
     assert [line.partition(",")[0] for line in printed[:2]] == ["order 1 is paid", "order 2 is cancelled"]
 
-    command = pages.code("how-to/trace", "sh")[-1].replace("$id", printed[2].split()[-1])
+    command = pages.code("how-to/operate/trace", "sh")[-1].replace("$id", printed[2].split()[-1])
     steps = [line.split("  key ")[0] for line in example.service.run(command).splitlines() if "|" not in line]
     assert steps == ["event OrderPlaced", "  job Expire", "    event BillExpired", "      event OrderState"]
 
@@ -95,7 +95,7 @@ def test_the_example_and_the_commands_of_the_guides_work(example: Example) -> No
         "PaymentReceived": "done",
     }
 
-    test = pages.blocks(pages.read("how-to/testing").split("## End to end\n")[1])[0].text
+    test = pages.blocks(pages.read("how-to/write/testing").split("## End to end\n")[1])[0].text
     assert '"--settle", "60"' in test
     # With a day to wait, the test only ends if the audit returns as soon as the event is handled.
     (example.service.folder / "test_shop.py").write_text(test.replace('"60"', '"86400"'), "utf-8")

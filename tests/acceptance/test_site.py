@@ -36,7 +36,7 @@ def test_documentation_site_loads_no_resources_from_other_hosts(built_site: Path
         ("reference/verdicts", "PostgreSQL has invalidated the slot."),
         ("reference/verdicts", 'href="../runbooks/verdicts/slot_lost.html"'),
         ("reference/alerts", "The watch or the relay reports a critical finding."),
-        ("how-to/relay", '<span class="caption-text">When something is wrong'),
+        ("how-to/deploy/relay", '<span class="caption-text">Operate'),
     ],
 )
 def test_documentation_site_includes_the_generated_reference_content(

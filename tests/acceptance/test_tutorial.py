@@ -72,17 +72,17 @@ def install_wheel(reader: ReaderTerminal, python: str) -> None:
 
 def follow_guides(reader: ReaderTerminal) -> None:
     stack = running_stack(STACK)
-    reader.follow(pages.read("how-to/add-a-topic"))
-    reader.follow(pages.read("how-to/change-partitions"))
+    reader.follow(pages.read("how-to/write/add-a-topic"))
+    reader.follow(pages.read("how-to/change/change-partitions"))
 
-    before, after = pages.read("how-to/upgrade-debezium").split("## 2.")
+    before, after = pages.read("how-to/change/upgrade-debezium").split("## 2.")
     reader.follow(before)
     stack.stop("connect")
     reader.run("python shop.py 4 10")
     stack.start("connect")
     reader.follow(after)
 
-    before, after = pages.read("how-to/move-a-database").split("## 3.")
+    before, after = pages.read("how-to/change/move-a-database").split("## 3.")
     reader.follow(before)
     with psycopg.connect(stack.conninfo(), autocommit=True) as conn:
         conn.execute("CREATE DATABASE shop_new TEMPLATE shop")

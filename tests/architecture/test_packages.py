@@ -109,8 +109,8 @@ def test_relative_links_in_the_pypi_description_become_text_without_a_repository
 
 def test_pypi_description_tells_users_to_install_from_pypi() -> None:
     page = description((ROOT / "README.md").read_text("utf-8"), REPOSITORY, "v1")
-    assert "not on PyPI" not in page
-    assert re.findall(r"pip install ([^`]+)", page) == ['"outbox-pipeline[binary]"']
+    assert "from a clone" not in page
+    assert re.findall(r"pip install (\S+)", page) == ['"outbox-pipeline[binary]"']
 
 
 def test_pypi_classifiers_list_the_tested_django_versions() -> None:

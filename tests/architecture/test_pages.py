@@ -124,15 +124,15 @@ def test_user_documentation_mentions_no_path_that_requires_a_git_clone() -> None
     [
         ("README.md", ["docker compose up", "register", "claim", "idempotent consumer", "deduplicate"]),
         ("README.md", ["CDC", "Outbox Event Router", "slot lag", "max_slot_wal_keep_size"]),
-        ("docs/how-to/consume-in-your-own-loop.md", ["idempotent", "deduplicate"]),
+        ("docs/how-to/consume/consume-in-your-own-loop.md", ["idempotent", "deduplicate"]),
         ("docs/how-to/index.md", ["Erase", "personal data", "GDPR", "Rotate", "password", "refresh staging"]),
         ("docs/how-to/index.md", ["Remove", "uninstall", "Choose between Debezium and the relay"]),
         ("README.md", ["choose-a-publisher.md"]),
-        ("docs/how-to/django.md", ["choose-a-publisher.md"]),
-        ("docs/how-to/fastapi.md", ["choose-a-publisher.md", "before_commit", "after_flush"]),
-        ("docs/how-to/flask.md", ["choose-a-publisher.md", "rename", "split", "SQLite"]),
-        ("docs/how-to/handle-failures.md", ["backoff", "DLQ"]),
-        ("docs/how-to/register-connectors.md", ["Register and update connectors"]),
+        ("docs/how-to/start/django.md", ["choose-a-publisher.md"]),
+        ("docs/how-to/start/fastapi.md", ["choose-a-publisher.md", "before_commit", "after_flush"]),
+        ("docs/how-to/start/flask.md", ["choose-a-publisher.md", "rename", "split", "SQLite"]),
+        ("docs/how-to/consume/handle-failures.md", ["backoff", "DLQ"]),
+        ("docs/how-to/existing/register-connectors.md", ["Register and update connectors"]),
     ],
 )
 def test_documentation_pages_contain_common_search_terms(page: str, terms: list[str]) -> None:
@@ -141,14 +141,23 @@ def test_documentation_pages_contain_common_search_terms(page: str, terms: list[
 
 
 def test_erasure_guide_and_writing_guide_show_the_same_delete_statement() -> None:
-    assert pages.code("how-to/erase-personal-data", "sql")[0] in pages.code("how-to/write-events", "sql")
+    assert pages.code("how-to/operate/erase-personal-data", "sql")[0] in pages.code(
+        "how-to/write/write-events", "sql"
+    )
 
 
-def test_every_how_to_guide_is_listed_once_in_the_index() -> None:
+def test_each_section_of_the_index_lists_the_guides_of_one_folder() -> None:
     """Give a new guide a line in docs/how-to/index.md."""
-    listed = [page for group in guide_groups.groups().values() for page in group]
-    guides = {f"how-to/{path.stem}" for path in pages.DOCS.glob("how-to/*.md")} - {"how-to/index"}
-    assert sorted(page for page in listed if page.startswith("how-to/")) == sorted(guides)
+    listed = [
+        sorted(page for page in group if page.startswith("how-to/"))
+        for group in guide_groups.groups().values()
+    ]
+    in_folders = [
+        sorted(f"how-to/{folder.name}/{path.stem}" for path in folder.glob("*.md"))
+        for folder in pages.DOCS.glob("how-to/*")
+        if folder.name != "index.md"
+    ]
+    assert sorted(listed) == sorted(in_folders)
 
 
 def test_every_status_verdict_and_alert_has_a_runbook() -> None:

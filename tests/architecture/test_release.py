@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
@@ -57,6 +58,16 @@ def test_scheduled_workflow_tests_the_newest_library_releases() -> None:
         ["make", "--dry-run", "test-upstream"], cwd=ROOT, capture_output=True, text=True, check=True
     )
     assert "scripts/try-libraries upstream" in planned.stdout
+
+
+def test_release_workflow_attaches_the_results_that_the_test_jobs_upload() -> None:
+    def inputs(workflow: str, job: str) -> list[dict[str, str]]:
+        jobs = yaml.safe_load((ROOT / ".github/workflows" / workflow).read_text("utf-8"))["jobs"]
+        return [step.get("with", {}) for step in jobs[job]["steps"] if "if" not in step]
+
+    (pattern,) = (one["pattern"] for one in inputs("release.yml", "draft") if "pattern" in one)
+    (path,) = (one["path"] for one in inputs("ci.yml", "test") if fnmatch(one.get("name", ""), pattern))
+    assert f"logs={path.removesuffix('/*.xml')}\n" in (ROOT / "scripts/test").read_text("utf-8")
 
 
 def test_workflows_pin_each_github_action_to_a_commit_hash() -> None:

@@ -24,7 +24,7 @@ from outbox_connectors.errors import ExitCode
 from support import pages
 from support.waiting import PATIENCE_SECONDS, until
 
-GUIDE = "how-to/register-connectors"
+GUIDE = "how-to/existing/register-connectors"
 FIRST, CHANGE, START_AGAIN, FROM_CI, FROM_TEMPLATE = pages.code(GUIDE, "sh")
 CREATE_TABLE, ADD_TABLE, ADD_SIGNAL_TABLE, SEND_SIGNAL = pages.code(GUIDE, "sql")
 ROLE = "inventory_reader"  # the stack admits the guide's role only to the database shop

@@ -277,7 +277,7 @@ def test_delivery_resumes_after_a_failover_that_moves_the_address_before_promoti
 ) -> None:
     """Our profile makes the connector retry. Without its property, the task fails and is restarted."""
     stack, config = scene.stack, scene.client.config(scene.definition.connect.connector) or {}
-    assert f"{RETRIABLE_ERRORS}={config[RETRIABLE_ERRORS]}" in pages.read("how-to/fail-over")
+    assert f"{RETRIABLE_ERRORS}={config[RETRIABLE_ERRORS]}" in pages.read("how-to/change/fail-over")
 
     with applied(stack, tmp_path) as plain, standby_of(stack) as standby:
         plain.file.write_text(

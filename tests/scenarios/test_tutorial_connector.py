@@ -177,7 +177,7 @@ def test_status_reports_data_loss_until_an_operator_accepts_it_with_write_off(
         tutorial.expect(*NO_FAULT)
 
     def take_a_new_snapshot() -> None:
-        stop, *others = blocks(read("how-to/watch-debezium").replace("inventory", tutorial.name))[
+        stop, *others = blocks(read("how-to/existing/watch-debezium").replace("inventory", tutorial.name))[
             2
         ].commands()[:3]
         tutorial.paste(stop)

@@ -329,7 +329,7 @@ def test_failover_check_passes_only_when_the_standby_is_safe_to_promote(
     monkeypatch.setenv("OUTBOX_PG_ADMIN", standby.primary.conninfo("shop"))
 
     def ask(port: object = standby.port) -> Answer:
-        line = code("how-to/fail-over", "sh")[0].replace("host=db2 port=5432", f"port={port}")
+        line = code("how-to/change/fail-over", "sh")[0].replace("host=db2 port=5432", f"port={port}")
         arguments = ["--json", "--slot", SLOT, *shlex.split(line)[1:]]
         return run_outboxctl(arguments, (standby.primary.environ["PGPASSWORD"],))
 

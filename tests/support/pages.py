@@ -11,7 +11,7 @@ from typing import Any
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 READMES = [ROOT / folder / "README.md" for folder in (".", "pipeline", "connectors", "consumers")]
-SITE = sorted([*DOCS.glob("*.md"), *DOCS.glob("*/*.md")])
+SITE = sorted([*DOCS.glob("*.md"), *DOCS.glob("*/*.md"), *DOCS.glob("how-to/*/*.md")])
 RUNBOOKS = sorted((ROOT / "pipeline/outbox_pipeline/watch/output/runbooks").glob("*.md"))
 ALL = [*READMES, *SITE, *RUNBOOKS]
 
@@ -36,7 +36,7 @@ class CodeBlock:
 
 
 def read(page: str) -> str:
-    """Return the text of a page such as "how-to/consume"."""
+    """Return the text of a page such as "how-to/consume/consume"."""
     return (DOCS / f"{page}.md").read_text("utf-8")
 
 

@@ -1,4 +1,4 @@
-"""Read docs/how-to/secure.md, so that tests run what it says."""
+"""Read docs/how-to/deploy/secure.md, so that tests run what it says."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import yaml
 from local_stack.acls import Acl
 from support import pages
 
-PAGE = pages.read("how-to/secure")
+PAGE = pages.read("how-to/deploy/secure")
 TOKEN_LOGINS = {"oidc": "Tokens from an OIDC server", "oauth_cb": "Tokens from your own code"}
 LOGINS = ("scram", *TOKEN_LOGINS)
 

@@ -15,7 +15,7 @@ from support import pages
 from support.harness import PROGRAM, Pipeline
 from support.waiting import PATIENCE_SECONDS, until
 
-WITH_CONNECTOR, WITH_RELAY, FOR_INBOX, AFTERWARDS = pages.code("how-to/upgrade", "sh")
+WITH_CONNECTOR, WITH_RELAY, FOR_INBOX, AFTERWARDS = pages.code("how-to/change/upgrade", "sh")
 PROGRAMS = REPOSITORY / "tests" / "programs"
 CONSUMERS = ("billing", "mailing")
 TABLES = """

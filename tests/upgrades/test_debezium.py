@@ -16,7 +16,7 @@ from upgrades.deployment import Deployment
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect]
 
 STACK = "test-upgrade-debezium"
-BEFORE, AFTER = pages.code("how-to/upgrade-debezium", "sh")
+BEFORE, AFTER = pages.code("how-to/change/upgrade-debezium", "sh")
 
 
 @pytest.fixture

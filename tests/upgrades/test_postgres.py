@@ -23,7 +23,7 @@ from upgrades.pg_upgrade import TARGET, is_packaged, programs, upgrade, upgrade_
 RESTRICT_MESSAGES: LiteralString = (
     "REVOKE EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text) FROM PUBLIC"
 )
-DAYS_BEFORE, DROP_SLOT, RESTORE_RIGHTS, AFTER = pages.code("how-to/upgrade-postgresql", "sh")
+DAYS_BEFORE, DROP_SLOT, RESTORE_RIGHTS, AFTER = pages.code("how-to/change/upgrade-postgresql", "sh")
 
 
 @pytest.fixture

@@ -168,7 +168,7 @@
   why: The default turns a value that cannot be converted into NULL, so a payload becomes a tombstone.
 
 # -- speed and memory --
-# docs/how-to/lower-latency.md describes faster settings, and why they are not the default.
+# docs/how-to/deploy/lower-latency.md describes faster settings, and why they are not the default.
 - key: poll.interval.ms
   value: "10"
   why: This interval delays every event, by half a second with the default. A shorter one costs CPU while the connector is idle.

@@ -181,7 +181,7 @@ def _converters(view: View, definition: Definition) -> _Mismatches:
             yield (
                 f"{part}.converter",
                 f"record.{part} is 'other', an encoding that only Kafka Connect writes "
-                "(if adopt could not detect the encoding, see docs/how-to/adopt.md)",
+                "(if adopt could not detect the encoding, see docs/how-to/existing/adopt.md)",
             )
         elif _uses_workers(view, definition, f"{part}.converter"):
             continue  # Connect then ignores the converter's options too

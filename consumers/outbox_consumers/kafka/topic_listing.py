@@ -235,7 +235,7 @@ def describe_truncated(topics: Sequence[str]) -> str:
     """Say what the result of `find_truncated` means for a read model."""
     return (
         f"Kafka no longer has the beginning of {some_of(topics)}, so a read model that is built from these "
-        "records will lack rows. See docs/how-to/read-model.md"
+        "records will lack rows. See docs/how-to/consume/read-model.md"
     )
 
 

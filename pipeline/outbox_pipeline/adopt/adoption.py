@@ -61,8 +61,8 @@ def _adopt_existing(
         raise Refused(
             "cannot be adopted while its plugin.name is not pgoutput",
             where=f"connector {connector.name}",
-            remedy="follow docs/how-to/move-to-pgoutput.md to migrate it without losing events. The status, "
-            "watch, doctor, slots and audit commands work without migrating",
+            remedy="follow docs/how-to/existing/move-to-pgoutput.md to migrate it without losing events. "
+            "The status, watch, doctor, slots and audit commands work without migrating",
         )
     with _open_session(
         access, connector.config["database.dbname"], logins.admin_variable(connector.view, os.environ)

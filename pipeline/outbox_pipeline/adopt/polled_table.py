@@ -36,7 +36,7 @@ from outbox_pipeline.servers.kafka.topic_reader import Reader, topic_pattern
 from outbox_pipeline.servers.postgres import delete_trigger, outbox_shape
 from outbox_pipeline.servers.postgres.logins import ADMIN_VARIABLE
 
-GUIDE: Final = "docs/how-to/replace-a-poller.md"
+GUIDE: Final = "docs/how-to/existing/replace-a-poller.md"
 
 # Common column names, lowercase and without separators.
 _TOPIC_COLUMNS: Final = ("topic", "topicname", "destination")

@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 import re
 import sys
+from difflib import get_close_matches
 
 import click
 
+from outbox_connectors.errors import UsageError
+from outbox_connectors.shared.text.shell import outboxctl
 from outbox_pipeline.cli import Invocation, documentation, pass_invocation
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.watch.output import alerting, runbook
@@ -52,13 +55,14 @@ def _complete_name(_context: click.Context, _parameter: click.Parameter, start: 
 def runbook_(name: str | None) -> CommandResult:
     """Print what to do about a verdict or an alert, or a page of the documentation.
 
-    NAME is a verdict, an alert, or the path of a page as a message shows it. If the path ends with an anchor,
-    only that section is printed. Without NAME, list the runbooks. This command does not need a definition
-    file or a server.
+    NAME is a verdict, an alert or a page. A page is found by its name, in whichever folder. Its path tells
+    pages with the same name apart. With PAGE#ANCHOR, only that section is printed. Without NAME, list the
+    runbooks. This command does not need a definition file or a server.
 
     \b
     Examples:
       outboxctl runbook slot_lost
+      outboxctl runbook recover
       outboxctl runbook docs/index.md
     """
     if name is None:
@@ -68,13 +72,31 @@ def runbook_(name: str | None) -> CommandResult:
             {"runbooks": entries}, [f"{one['name']:{width}}  {one['summary']}" for one in entries]
         )
 
-    if name.startswith("docs") or ".md" in name:
-        encoding = sys.stdout.encoding or "utf-8"  # the locale may lack characters such as arrows
-        text = documentation.read(name).encode(encoding, "replace").decode(encoding)
-        return CommandResult({"name": name, "markdown": text}, text.splitlines())
+    if name not in runbook.names():
+        return _page(name)
 
     text = runbook.read(name)
     lines = re.sub(r"^(```|<!--).*\n", "", text, flags=re.M).rstrip().split("\n")
     if pages := dict.fromkeys(re.findall(r"`(docs/\S+)`", text)):
         lines += ["", "## Read more", "", *(str(runbook.command(page)) for page in pages)]
     return CommandResult({"name": name, "summary": runbook.summary(name), "markdown": text}, lines)
+
+
+def _page(name: str) -> CommandResult:
+    reference, _, anchor = name.partition("#")
+    path = documentation.find(reference)
+    if path is None:
+        raise UsageError(f"no verdict, alert or page is named {reference!r}", remedy=_suggestion(reference))
+
+    encoding = sys.stdout.encoding or "utf-8"  # the locale may lack characters such as arrows
+    text = documentation.read(path, anchor).encode(encoding, "replace").decode(encoding)
+    return CommandResult({"name": name, "markdown": text}, text.splitlines())
+
+
+def _suggestion(reference: str) -> str:
+    names = {
+        one.lower(): one for one in (*map(documentation.name_of, documentation.paths()), *runbook.names())
+    }
+    if nearest := get_close_matches(documentation.name_of(reference).lower(), names, n=3):
+        return f"did you mean {' or '.join(names[one] for one in nearest)}?"
+    return f"run {outboxctl('runbook')} to list the runbooks, or {runbook.command('index')} for the pages"

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import posixpath
 import re
-from difflib import get_close_matches
 from pathlib import Path
 from typing import Final
 
 from outbox_connectors.errors import UsageError
-from outbox_connectors.shared.text.shell import outboxctl
 
 _PACKAGE: Final = Path(__file__).parents[1]
 # The wheel has the pages in the package (see pyproject.toml). An editable install reads those of the clone.
@@ -23,25 +21,31 @@ _FOR_SITE_OR_TESTS: Final = re.compile(r"^(?:```\{(?s:.*?)^```| *<!--.*-->)\n+",
 
 
 def paths() -> list[str]:
-    """List the paths of all pages, such as `docs/how-to/recover.md`."""
-    files = [*_ROOT.glob("docs/*.md"), *_ROOT.glob("docs/*/*.md")]
-    return sorted(file.relative_to(_ROOT).as_posix() for file in files)
+    """List the paths of all pages, such as `docs/how-to/operate/recover.md`: front pages and guides first."""
+    patterns = ("docs/*.md", "docs/how-to/*/*.md", "docs/*/*.md")
+    return [file.relative_to(_ROOT).as_posix() for one in patterns for file in sorted(_ROOT.glob(one))]
 
 
-def read(reference: str) -> str:
-    """Return the Markdown of a page, or of one section if `reference` ends with an anchor.
+def name_of(path: str) -> str:
+    """Return the name of a page, which is its path without folders and without `.md`."""
+    return posixpath.basename(path).removesuffix(".md")
 
-    Each link is rewritten to a reference that this function accepts. Raises UsageError if there is no such
-    page or section.
+
+def find(reference: str) -> str | None:
+    """Return the path of the page with the name in `reference`, in whichever folder it is.
+
+    Among several pages with that name, the one that shares the most folders with `reference` is chosen.
     """
-    path, _, anchor = reference.partition("#")
-    if path not in paths():
-        similar = get_close_matches(path, paths(), n=1)
-        remedy = (
-            f"did you mean {similar[0]}?" if similar else f"start with {outboxctl('runbook docs/index.md')}"
-        )
-        raise UsageError(f"there is no page {path!r}", remedy=remedy)
+    folders = set(reference.split("/")[:-1])
+    named = [path for path in paths() if name_of(path) == name_of(reference)]
+    return max(named, key=lambda path: len(folders.intersection(path.split("/"))), default=None)
 
+
+def read(path: str, anchor: str = "") -> str:
+    """Return the Markdown of one of the `paths`, or only its section with the `anchor`.
+
+    Each link is rewritten to a path from `docs/`. Raises UsageError if there is no such section.
+    """
     text = _FOR_SITE_OR_TESTS.sub("", (_ROOT / path).read_text("utf-8"))
     text = _LINK.sub(lambda link: _from_root(link, path), text)
     section = _section(text, anchor) if anchor else text

@@ -319,7 +319,8 @@ def destroy(
 
     if data:
         lines.append(
-            "the inbox, groups and dead-letter topics of consumers are kept: see docs/how-to/uninstall.md"
+            "the inbox, groups and dead-letter topics of consumers are kept: see "
+            "docs/how-to/change/uninstall.md"
         )
     return CommandResult(
         {"objects": [removal.document() for removal in removals], "done": not dry_run}, lines

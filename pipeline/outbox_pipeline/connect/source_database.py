@@ -38,7 +38,7 @@ from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.state import origin, publisher
 
 ADDRESS: Final = ("database.hostname", "database.port", "database.dbname")
-GUIDE: Final = "docs/how-to/copy-a-database.md"
+GUIDE: Final = "docs/how-to/change/copy-a-database.md"
 NOT_CHECKED: Final = "could not check whether the database is the pipeline's own or a copy"
 _LOGIN_DELAY: Final = 1  # seconds
 _POLL_SECONDS: Final = 0.05

@@ -153,7 +153,7 @@ class NoConnectApi(NotOffered):
     def __init__(self) -> None:
         super().__init__(
             "this command needs Kafka Connect's REST API, and connect.managed_by is external",
-            remedy="see docs/how-to/managed-connect.md for what works without it",
+            remedy="see docs/how-to/deploy/managed-connect.md for what works without it",
         )
 
 

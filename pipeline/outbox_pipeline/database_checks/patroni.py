@@ -20,7 +20,7 @@ from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import providers
 from outbox_pipeline.servers.postgres.catalog import Slot
 
-_GUIDE: Final = "docs/how-to/fail-over.md"
+_GUIDE: Final = "docs/how-to/change/fail-over.md"
 _ASK_A_STANDBY: Final = sentence("check each standby with {}", outboxctl("failover-check"))
 
 

@@ -20,7 +20,7 @@ from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import read_rows
 from outbox_pipeline.servers.postgres.providers import OWN_SERVER, PLUGINS, Provider
 
-SOURCE = "docs/how-to/secure.md#the-connectors-role"
+SOURCE = "docs/how-to/deploy/secure.md#the-connectors-role"
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,7 @@ from outbox_pipeline.servers.postgres.step_sql import (
 )
 
 CODE: Final = "wide_publication"
-_GUIDE: Final = "docs/how-to/watch-debezium.md#publish-only-the-captured-tables"
+_GUIDE: Final = "docs/how-to/existing/watch-debezium.md#publish-only-the-captured-tables"
 # Another reader would silently lose its tables, and so would a connector that has since added tables. A
 # configuration change restarts the task, so it shows up as a different process holding the slot.
 _READERS_DIFFER: Final = (

@@ -129,7 +129,7 @@ def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) 
             f"the connector of slot {slot.name} fails if it reaches the standby before the promotion",
             NextStep(
                 "promote the standby before its address changes, or restart the failed task afterwards. To "
-                f"make the task retry, set {RETRIABLE_ERRORS} (docs/how-to/fail-over.md)"
+                f"make the task retry, set {RETRIABLE_ERRORS} (docs/how-to/change/fail-over.md)"
             ),
             explanation=(f"Debezium {FAILS_BEFORE_PROMOTION.release} and later do not retry that error",),
             code="fails_before_promotion",

@@ -152,7 +152,7 @@ class Repairs:
                 sentence(
                     "{}. If it has caught up and should handle these events, publish them again, for "
                     "example with {}. A task sent by a handler cannot be resent this way. For tasks, see "
-                    "docs/how-to/celery.md",
+                    "docs/how-to/consume/celery.md",
                     _MAY_BE_BEHIND,
                     outboxctl("replay --id ID --reason TEXT"),
                 )

@@ -68,7 +68,7 @@ def change_role(shard: Pipeline, execute: Callable[[ObjectPlan], None], planned:
         "Kafka Connect cannot log in with role_password, so the role keeps its former password",
         where=f"role {user}",
         remedy="set postgres.connector.role_password to the workers' password, or first update the password "
-        "on the workers (see docs/how-to/rotate-the-password.md)",
+        "on the workers (see docs/how-to/change/rotate-the-password.md)",
     )
 
 

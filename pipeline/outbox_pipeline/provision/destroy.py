@@ -80,8 +80,8 @@ def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple
         raise Refused(
             "destroy removes only what apply has created, and this pipeline was adopted",
             where=f"connector {pipeline.connector}",
-            remedy="to stop managing it, drop the triggers and tables that docs/how-to/uninstall.md lists, "
-            "and delete the definition file",
+            remedy="to stop managing it, drop the triggers and tables that "
+            "docs/how-to/change/uninstall.md lists, and delete the definition file",
         )
     return tuple(step.plan() for step in _steps(pipeline, data, skip))
 

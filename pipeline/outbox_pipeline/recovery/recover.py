@@ -339,7 +339,7 @@ def _refusal_to_skip_slot(definition: Definition, cause: str, risk: str) -> Refu
         f"{cause}. A recovery skips the slot's unread changes and publishes them from the outbox table "
         f"instead. Here that could lose events: {risk}",
         where=f"connector {definition.connect.connector}",
-        remedy="nothing was changed; see docs/how-to/recover.md#a-row-that-stops-the-connector",
+        remedy="nothing was changed; see docs/how-to/operate/recover.md#a-row-that-stops-the-connector",
     )
 
 

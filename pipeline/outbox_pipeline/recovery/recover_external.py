@@ -142,7 +142,8 @@ def _refuse_to_skip(shard: Pipeline, reason: str | None) -> None:
             f"nothing reads it, and publishing from the table instead could lose events: {reason}",
             where=f"slot {shard.slot}",
             remedy="nothing was changed; start the connector. If it reports that its offset is 'no longer "
-            "available', start it without the offset. If it fails on a row, see docs/how-to/recover.md",
+            "available', start it without the offset. If it fails on a row, see "
+            "docs/how-to/operate/recover.md",
         )
 
 

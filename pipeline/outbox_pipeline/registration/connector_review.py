@@ -31,7 +31,7 @@ from outbox_pipeline.servers.postgres import logins
 from outbox_pipeline.servers.postgres.captured_tables import CapturedTables
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 
-GUIDE: Final = "docs/how-to/register-connectors.md"
+GUIDE: Final = "docs/how-to/existing/register-connectors.md"
 _SLOT_RELEASE_SECONDS: Final = 10.0  # for the task of a connector that has just been deleted to end
 
 

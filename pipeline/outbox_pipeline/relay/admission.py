@@ -36,8 +36,8 @@ TO_RELAY = sentence(
 )
 _FROM_POLLER = sentence(
     'stop the previous publisher, then run {}. Use a condition such as "published_at IS NOT NULL", or '
-    '"false" if no row has been published (see docs/how-to/replace-a-poller.md). If the connector of this '
-    "pipeline published the rows, omit --published",
+    '"false" if no row has been published (see docs/how-to/existing/replace-a-poller.md). If the '
+    "connector of this pipeline published the rows, omit --published",
     outboxctl("switch --to relay --published CONDITION"),
 )
 

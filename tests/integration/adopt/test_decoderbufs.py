@@ -1,4 +1,4 @@
-"""Debezium's outbox example as it is published, on decoderbufs, and docs/how-to/move-to-pgoutput.md."""
+"""Debezium's unchanged outbox example, on decoderbufs, and docs/how-to/existing/move-to-pgoutput.md."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_a_decoderbufs_connector_can_be_monitored_and_migrated_to_pgoutput(
     assert "move-to-pgoutput" in example.run("adopt", "--connector", name, exits=ExitCode.REFUSED).err
 
     with example.writing():
-        for block in blocks(read("how-to/move-to-pgoutput").replace("orders", name)):
+        for block in blocks(read("how-to/existing/move-to-pgoutput").replace("orders", name)):
             if block.language == "sh":
                 _run(example, block.commands())
             elif ">=" in block.text:

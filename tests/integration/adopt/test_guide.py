@@ -1,4 +1,4 @@
-"""docs/how-to/adopt.md, followed from top to bottom while an application writes."""
+"""docs/how-to/existing/adopt.md, followed from top to bottom while an application writes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
 from fixtures.stack import Stack
 from outbox_connectors.connector.router_records import CONTEXT
 
-GUIDE = Path(__file__).parents[3] / "docs" / "how-to" / "adopt.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "how-to" / "existing" / "adopt.md"
 
 
 @pytest.mark.slow

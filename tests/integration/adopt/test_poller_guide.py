@@ -1,4 +1,4 @@
-"""docs/how-to/replace-a-poller.md, followed from top to bottom while an application writes."""
+"""docs/how-to/existing/replace-a-poller.md, followed from top to bottom while an application writes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,9 @@ def test_migrating_from_a_poller_to_the_relay_and_debezium_delivers_each_event_o
     own_roles(server, f"{existing.name}_cdc")
     admin = administrator({"bootstrap.servers": server.kafka})
     admin.create_topics([NewTopic(topic, 3, 1)])[topic].result(PATIENCE_SECONDS)
-    table, *steps = pages.blocks(pages.read("how-to/replace-a-poller").replace("orders", existing.name))
+    table, *steps = pages.blocks(
+        pages.read("how-to/existing/replace-a-poller").replace("orders", existing.name)
+    )
     existing.sql(table.text)
     existing.setup = POLLED
 

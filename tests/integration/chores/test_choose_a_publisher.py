@@ -1,4 +1,4 @@
-"""docs/how-to/choose-a-publisher.md: begin with the relay, and change to Debezium."""
+"""docs/how-to/start/choose-a-publisher.md: begin with the relay, and change to Debezium."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 
 
 def test_switching_from_the_relay_to_debezium_publishes_each_event_once(own_pipeline: Pipeline) -> None:
-    with_relay, to_debezium = pages.code("how-to/choose-a-publisher", "sh")
+    with_relay, to_debezium = pages.code("how-to/start/choose-a-publisher", "sh")
     set_up, publish = with_relay.splitlines()
 
     follow(own_pipeline, set_up)

@@ -1,4 +1,4 @@
-"""docs/how-to/erase-personal-data.md leaves no copy in PostgreSQL, no alarm, and nothing to recover."""
+"""docs/how-to/operate/erase-personal-data.md leaves no copy in PostgreSQL, no alarm and no missing event."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from support.webhook_receivers import response
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 
-PAGE = "how-to/erase-personal-data"
+PAGE = "how-to/operate/erase-personal-data"
 AUDIT, DISCARD, ANNOUNCE = pages.code(PAGE, "sh")
 DELETE_ROWS, DELETE_LOG, DELETE_JOBS = pages.code(PAGE, "sql")
 ERASED, KEPT = "Ada Lovelace", "Grace Hopper"

@@ -1,4 +1,4 @@
-"""docs/how-to/rotate-the-password.md: no task fails, then or at its next connection."""
+"""docs/how-to/change/rotate-the-password.md: no task fails, then or at its next connection."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from support.harness import PASSWORD, Pipeline
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 
-PAGE = "how-to/rotate-the-password"
+PAGE = "how-to/change/rotate-the-password"
 [APPLY] = pages.code(PAGE, "sh")
 OLD, NEW = secrets.token_hex(8), secrets.token_hex(8)
 

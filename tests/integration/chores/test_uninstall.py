@@ -1,4 +1,4 @@
-"""docs/how-to/uninstall.md leaves nothing behind, and `destroy` names what it keeps."""
+"""docs/how-to/change/uninstall.md leaves nothing behind, and `destroy` names what it keeps."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 
-AUDIT, DESTROY, _ = pages.code("how-to/uninstall", "sh")
-DROP_INBOX, DROP_BESIDE_OWN_TABLE = pages.code("how-to/uninstall", "sql")
+AUDIT, DESTROY, _ = pages.code("how-to/change/uninstall", "sh")
+DROP_INBOX, DROP_BESIDE_OWN_TABLE = pages.code("how-to/change/uninstall", "sql")
 IN_POSTGRES: Final = """
     SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind <> 'i'
     UNION SELECT proname FROM pg_proc WHERE pronamespace = 'public'::regnamespace
@@ -48,7 +48,7 @@ def test_destroy_keeps_an_auto_created_topic_that_the_pipeline_config_does_not_l
     follow(shop, AUDIT)
     printed = follow(shop, DESTROY)
     assert re.search(rf"keep +topic +{undeclared} +kafka.aggregates does not list it", printed)
-    assert "of consumers are kept: see docs/how-to/uninstall.md" in printed
+    assert "of consumers are kept: see docs/how-to/change/uninstall.md" in printed
     execute(shop, DROP_INBOX)
     until(lambda: left(shop) == {undeclared}, "only that topic is left")
 

@@ -1,4 +1,4 @@
-"""docs/how-to/avro.md, from the writer through the relay to a handler."""
+"""docs/how-to/write/avro.md, from the writer through the relay to a handler."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fixtures.relay import NewRelayed
 from outbox_consumers import claim, inbox_script
 from support import pages
 
-PAGE = "how-to/avro"
+PAGE = "how-to/write/avro"
 
 
 def test_avro_guide_delivers_an_event_from_the_writer_to_the_consumer_once(new_relayed: NewRelayed) -> None:

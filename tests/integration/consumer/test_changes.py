@@ -1,4 +1,4 @@
-"""Follow docs/how-to/change-events-and-consumers.md, and judge each change by the effects of the events."""
+"""Follow docs/how-to/consume/change-events-and-consumers.md, and judge each change by the events' effects."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from support.kafka_tools import kafka_tools
 from support.named_application import ApplicationCommands
 from support.waiting import PATIENCE_SECONDS, until
 
-PAGE = pages.read("how-to/change-events-and-consumers")
+PAGE = pages.read("how-to/consume/change-events-and-consumers")
 
 
 def blocks(heading: str, language: str) -> list[pages.CodeBlock]:
@@ -137,7 +137,7 @@ def test_splitting_and_merging_consumers_as_documented_applies_each_event_once(
 def test_a_new_consumer_reads_old_events_unless_it_starts_at_latest(service: Service, example: str) -> None:
     service.run([service.consumer("billing", "OrderPlaced")], "OrderPlaced")
     imported, _, declared = (block.text for block in blocks("Add a consumer", "python"))
-    (short,) = [code for code in pages.code("how-to/consume", "python") if code.startswith("mail =")]
+    (short,) = [code for code in pages.code("how-to/consume/consume", "python") if code.startswith("mail =")]
     code = {"imported": imported, "declared": declared, "consume": short}[example]
     if example == "declared":
         new_program()

@@ -20,7 +20,7 @@ from support.named_application import ApplicationCommands
 from support.past_retention import age_topics
 from support.waiting import PATIENCE_SECONDS, until
 
-PAGE = "how-to/check-a-deployment"
+PAGE = "how-to/consume/check-a-deployment"
 CHECK = "check billing:app"
 
 

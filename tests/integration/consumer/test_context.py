@@ -26,7 +26,7 @@ from unit.connectors.definitions import MINIMAL
 
 ORDER: Any = {"aggregate_type": "order", "aggregate_id": 42, "event_type": "Placed"}
 INVOICE: Any = {"aggregate_type": "invoice", "aggregate_id": 1, "event_type": "Issued"}
-PAGE = "how-to/headers"
+PAGE = "how-to/write/headers"
 
 
 @pytest.fixture
@@ -147,8 +147,8 @@ def test_tenant_middleware_from_the_guide_passes_the_tenant_to_new_events_and_jo
 ) -> None:
     add_tenant_with_tables_like_ours(conn)
     jobs, seen = DurableInbox("mail", dsn=database.conninfo), []
-    recipe = pages.example("how-to/middleware", "Use the tenant's schema", app=app)
-    pages.example("how-to/middleware", "Pass the tenant on", app=app, outbox=outbox, jobs=jobs)
+    recipe = pages.example("how-to/consume/middleware", "Use the tenant's schema", app=app)
+    pages.example("how-to/consume/middleware", "Pass the tenant on", app=app, outbox=outbox, jobs=jobs)
     jobs.middleware(recipe["tenant_schema"])
 
     @jobs.handler("SendInvoice")

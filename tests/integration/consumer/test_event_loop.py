@@ -239,7 +239,7 @@ def test_asyncio_lifespan_example_from_the_guide_handles_an_event(bench: Bench) 
     bench.send({"country": "FR", "total": 5}, kind="OrderPlaced", key="42")
     bench.flush()
     names = pages.example(
-        "how-to/consume-concurrently",
+        "how-to/consume/consume-concurrently",
         "Inside an asyncio application",
         KAFKA={"bootstrap.servers": bench.server.kafka, "group.id": bench.topic},
         DSN=bench.dsn,

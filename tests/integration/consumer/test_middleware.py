@@ -29,7 +29,7 @@ from support.durable_workers import JobDatabase, finish, new_inbox, running_work
 from support.orms import ONE_OF_EACH, opened
 from support.waiting import until
 
-PAGE = "how-to/middleware"
+PAGE = "how-to/consume/middleware"
 INSERT = "INSERT INTO effect (event_id, n) VALUES (%s, %s)"
 # n -> what the handler raises after its write. The write of 5 fails only at the commit.
 RAISED: dict[int, type[Exception]] = {2: Skip, 3: Reject, 4: ValueError}

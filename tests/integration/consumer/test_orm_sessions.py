@@ -461,7 +461,7 @@ def test_sqlalchemy_and_django_examples_from_the_orm_guide_handle_an_event(
         given = {"Consumer": Consumer, "sessionmaker": sessionmaker, "connection": connection}
         engine = None if name == "django" else orm.sessions.kw["bind"]
         kafka = {"bootstrap.servers": bench.server.kafka}
-        page = "how-to/handlers-with-an-orm"
+        page = "how-to/consume/handlers-with-an-orm"
         app = pages.example(page, heading, kafka=kafka, engine=engine, Invoice=Invoice, **given)["app"]
         results = []
         orm.in_a_test(lambda held: results.append(app.test([Event("OrderPlaced", {"total": 5})], held)))

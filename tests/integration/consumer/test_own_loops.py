@@ -21,7 +21,7 @@ from outbox_pipeline import cli
 from support import pages
 from support.waiting import PATIENCE_SECONDS, until
 
-PAGE = "how-to/consume-in-your-own-loop"
+PAGE = "how-to/consume/consume-in-your-own-loop"
 EVENTS = 60
 CLIENTS = ["confluent-kafka", "aiokafka", "FastStream", "FastStream on confluent-kafka"]
 # Sequences are not rolled back, so `attempt` counts all inserts. The 20th and 40th hang; the 50th fails.

@@ -232,7 +232,9 @@ def test_events_awaiting_retry_can_be_listed_and_discarded_as_the_guide_describe
         status = printed("inbox status", 4)
         assert ([one["events"] for one in status["parked"]], status["queues"]) == ([3], [])
         (block,) = (
-            one for one in pages.blocks(pages.read("how-to/handle-failures")) if "test_parked" in one.mark
+            one
+            for one in pages.blocks(pages.read("how-to/consume/handle-failures"))
+            if "test_parked" in one.mark
         )
         for command in block.commands():
             on_app(app, command)

@@ -1,4 +1,4 @@
-"""The example in docs/how-to/consume.md is a program: it runs, and does what the text says."""
+"""The example in docs/how-to/consume/consume.md is a program: it runs, and does what the text says."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from support.waiting import PATIENCE_SECONDS, until
 
 @pytest.mark.core
 def test_consumer_example_from_the_guide_runs_as_written(bench: Bench, tmp_path: Path) -> None:
-    code = pages.code("how-to/consume", "python")[0]
+    code = pages.code("how-to/consume/consume", "python")[0]
     assert sum(1 for line in code.splitlines() if line.strip() and not line.startswith("#")) <= 20
     (tmp_path / "billing.py").write_text(code.replace('"shop.event.order"', f'"{bench.topic}"'))
     bench.run("CREATE TABLE invoice (order_id text, total numeric)")
@@ -33,7 +33,7 @@ def test_consumer_example_from_the_guide_runs_as_written(bench: Bench, tmp_path:
         "BILLING_DSN": bench.dsn,
         "PATH": f"{folder}:{os.environ['PATH']}",
     }
-    for line in pages.code("how-to/consume", "sh")[0].splitlines():
+    for line in pages.code("how-to/consume/consume", "sh")[0].splitlines():
         command = line.partition("#")[0].strip()
         if command.startswith("outboxctl inbox"):
             command += f' --dsn "{from_file(bench.dsn)}"'
@@ -55,12 +55,12 @@ def test_documented_inbox_table_definition_matches_the_real_table(bench: Bench) 
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         made = conn.execute(columns.encode(), ("inbox",)).fetchall()
         conn.execute("DROP TABLE inbox")
-        conn.execute(pages.code("how-to/maintain-the-inbox", "sql")[0].encode())
+        conn.execute(pages.code("how-to/consume/maintain-the-inbox", "sql")[0].encode())
         assert conn.execute(columns.encode(), ("inbox",)).fetchall() == made
 
 
 def test_guide_for_starting_without_kafka_runs_a_job_as_written(bench: Bench, tmp_path: Path) -> None:
-    page = "how-to/start-without-kafka"
+    page = "how-to/extras/start-without-kafka"
     jobs, application = (
         code.replace('"dbname=shop"', repr(bench.dsn)) for code in pages.code(page, "python")
     )
@@ -82,7 +82,7 @@ def test_guide_for_starting_without_kafka_runs_a_job_as_written(bench: Bench, tm
 
 def test_the_batch_handlers_of_the_guide_run_as_written(bench: Bench) -> None:
     app = bench.app()
-    for code in pages.code("how-to/consume", "python"):
+    for code in pages.code("how-to/consume/consume", "python"):
         if code.startswith("@app.batch_handler"):
             exec(code, {"app": app})
     bench.run("CREATE TABLE page_view (page text); CREATE TABLE cart_log (cart text, change text)")

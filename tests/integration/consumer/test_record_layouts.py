@@ -29,7 +29,7 @@ from support import pages
 from support.secret_files import from_file
 from support.waiting import until
 
-GUIDE = pages.read("how-to/consume-other-outboxes")
+GUIDE = pages.read("how-to/consume/consume-other-outboxes")
 IN_VALUE = RecordLayout(
     id="value:id", type="value:type", key="value:of", version="value:v", data="value:body"
 )

@@ -67,7 +67,7 @@ def test_rewind_commands_from_the_guide_reprocess_the_expected_events(
     old = handling(bench, "OrderPlaced")
     old.ignore("OrderShipped")
     consume(old, 8)
-    blocks = "".join(pages.code("how-to/rewind", "sh"))
+    blocks = "".join(pages.code("how-to/consume/rewind", "sh"))
     dry_run, plain, forget = blocks.replace("2026-03-01T08:00Z", ago(2 * HOUR).isoformat()).splitlines()
 
     def new() -> Consumer:

@@ -47,7 +47,10 @@ def login(bench: Bench, tmp_path: Path) -> Iterator[Login]:
     bench.run(f"CREATE ROLE {role} LOGIN SUPERUSER")
     given = {"DATABASE": f"{bench.dsn} user={role}", "PASSWORD_FILE": file}
     login = Login(
-        bench, role, file, pages.example("how-to/run-consumers", "Passwords that rotate", **given)["dsn"]
+        bench,
+        role,
+        file,
+        pages.example("how-to/consume/run-consumers", "Passwords that rotate", **given)["dsn"],
     )
     login.rotate()
     yield login

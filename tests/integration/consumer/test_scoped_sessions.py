@@ -27,7 +27,7 @@ from support.orms import opened, url_of
 from support.sqlalchemy_handlers import write
 from support.waiting import until
 
-PAGE = "how-to/handlers-with-an-orm"
+PAGE = "how-to/consume/handlers-with-an-orm"
 PAID = "SELECT order_id::int FROM ticket WHERE paid ORDER BY 1"
 
 

@@ -20,7 +20,7 @@ from support import pages
 from support.secret_files import from_file
 from support.waiting import until
 
-GUIDE = pages.read("how-to/maintain-the-inbox")
+GUIDE = pages.read("how-to/consume/maintain-the-inbox")
 OWN_ROWS = "inbox init --durable --grant billing_app --consumer billing"
 OWN_TABLES = "inbox init --table mail_inbox --grant mail_app"
 TABLES = ("", "_dead_letter", "_member", "_attempt", "_group", "_position", "_job", "_worker")

@@ -1,4 +1,4 @@
-"""The tests of docs/how-to/testing.md pass in a pytest of their own, with PostgreSQL only."""
+"""The tests of docs/how-to/write/testing.md pass in a pytest of their own, with PostgreSQL only."""
 
 from __future__ import annotations
 
@@ -233,7 +233,7 @@ def migrate(database: Database, payload: Payload = Payload.JSONB) -> None:
 
 
 def example_under(heading: str) -> str:
-    return pages.blocks(pages.read("how-to/testing").split(f"## {heading}\n")[1])[0].text
+    return pages.blocks(pages.read("how-to/write/testing").split(f"## {heading}\n")[1])[0].text
 
 
 def run_pytest(database: Database, folder: Path, modules: dict[str, str]) -> str:

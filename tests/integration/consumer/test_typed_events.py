@@ -84,7 +84,7 @@ def test_a_job_that_does_not_fit_its_class_waits_with_its_key_for_code_that_read
     jobs_db: JobDatabase,
 ) -> None:
     old = new_inbox(jobs_db.dsn, retry=RetryStrategy(max_attempts=1))
-    pages.example("how-to/typed-events", "Write and handle one", app=old, __name__=__name__)
+    pages.example("how-to/write/typed-events", "Write and handle one", app=old, __name__=__name__)
     with psycopg.connect(jobs_db.dsn) as conn:
         conn.execute("CREATE TABLE invoice (order_id int, total numeric, place serial)")
         old.put(conn, "OrderPlaced", {"order_id": "1", "total": "1"}, key=1)
@@ -96,7 +96,7 @@ def test_a_job_that_does_not_fit_its_class_waits_with_its_key_for_code_that_read
     assert "$.order_id: is not a valid int" in error
 
     new = new_inbox(jobs_db.dsn)
-    pages.example("how-to/typed-events", "Write and handle one", app=new, __name__=__name__)
+    pages.example("how-to/write/typed-events", "Write and handle one", app=new, __name__=__name__)
     new.upcast("OrderPlaced", from_version=1)(lambda data: data | {"order_id": int(data["order_id"])})
     finish(jobs_db, new)
     assert jobs_db.query("SELECT order_id FROM invoice ORDER BY place") == [(3,), (1,), (2,)]

@@ -154,11 +154,11 @@ def test_the_documented_reverse_migration_does_not_recreate_dropped_tables(proje
         project.run(PROGRAM, "destroy", "--data", "--yes", "--skip=connect", "--skip=kafka").returncode == 0
     )
     with project.site.database.connect() as conn:
-        conn.execute(pages.code("how-to/uninstall", "sql")[0].encode())
+        conn.execute(pages.code("how-to/change/uninstall", "sql")[0].encode())
 
     project.manage("migrate", "contenttypes", "0001")
     assert project.one(ours) == (0,)
-    backwards = pages.code("how-to/uninstall", "sh")[-1].removeprefix("python manage.py ")
+    backwards = pages.code("how-to/change/uninstall", "sh")[-1].removeprefix("python manage.py ")
     for _ in range(2):  # the second time, its plan is empty
         project.manage(*backwards.split())
         assert project.one(ours) == (0,)

@@ -22,7 +22,7 @@ from support.harness import Pipeline, Site
 from support.pages import code
 from support.waiting import PATIENCE_SECONDS, until
 
-REMOVE_PAST, REMOVE_WORK, REVOKE = code("how-to/copy-a-database", "sql")
+REMOVE_PAST, REMOVE_WORK, REVOKE = code("how-to/change/copy-a-database", "sql")
 REPLAY = ("replay", "--aggregate-type", "order", "--reason", "a test")
 OF_A_CONNECTOR = (
     ("recover",),
@@ -131,7 +131,7 @@ def test_the_documented_steps_create_and_refresh_a_separate_pipeline_for_a_datab
     )
     remove_past = REMOVE_PAST.replace("shop_outbox", original.postgres.publication)
     role = original.postgres.connector.user
-    create, destroy = code("how-to/copy-a-database", "sh")
+    create, destroy = code("how-to/change/copy-a-database", "sh")
 
     def works_alone() -> None:
         follow(staging, create)

@@ -74,7 +74,7 @@ def test_the_documented_dedup_example_commits_a_retried_order_only_once(
     new_site: NewSite, server: Stack
 ) -> None:
     site = applied(new_site, server)
-    place_order = pages.example("how-to/write-events", "Retried requests")["place_order"]
+    place_order = pages.example("how-to/write/write-events", "Retried requests")["place_order"]
     with site.admin() as conn:
         conn.execute("CREATE TABLE orders (id serial, total int)")
         assert [place_order(conn, key, 99) for key in ("a", "a", "b")] == [True, False, True]

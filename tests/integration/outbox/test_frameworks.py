@@ -183,8 +183,12 @@ def follow_the_guides(shop: Database, framework: str, model: type, *session: Ses
     """Place order 1 with its event, and copy order 2 from an event that arrives twice."""
     with shop.connect() as conn:
         schema.apply(conn, schema.steps())
-    pages.example("how-to/write-events", f"With {framework}", Order=model)["place_order"](*session, 1, 99)
-    copy = pages.example("how-to/consume-in-your-own-loop", f"In {framework}", Order=model)["copy_order"]
+    pages.example("how-to/write/write-events", f"With {framework}", Order=model)["place_order"](
+        *session, 1, 99
+    )
+    copy = pages.example("how-to/consume/consume-in-your-own-loop", f"In {framework}", Order=model)[
+        "copy_order"
+    ]
     for event_id in [outbox.new_id()] * 2:
         copy(*session, event_id, 2, 5)
     assert committed(shop) == ([1, 2], [("1", {"total": 99})])

@@ -285,7 +285,7 @@ def test_the_rabbitmq_guide_example_applies_a_duplicated_event_only_once(
         "OUTBOX_FILE": "guide.yaml",
         "OUTBOX_RABBITMQ_URL": site.site.document["relay"]["url"],
     }
-    (guide,) = pages.code("how-to/rabbitmq", "sh")
+    (guide,) = pages.code("how-to/extras/rabbitmq", "sh")
     guide = guide.replace("init shop", f"init {site.definition.pipeline}")
     subprocess.run(["sh", "-ec", guide], env=environ, cwd=tmp_path, check=True)
 

@@ -149,7 +149,7 @@ def test_the_documented_relay_role_raises_no_alerts_until_it_loses_database_acce
     """This role cannot create the partition that becomes due at midnight."""
     relayed = new_relayed(outbox={"partition": "daily", "retention": "1s"})
     site, relays = relayed.site, ScrapedRelays(relayed)
-    [grants] = [code for code in pages.code("how-to/secure", "sql") if "ON outbox_relay TO" in code]
+    [grants] = [code for code in pages.code("how-to/deploy/secure", "sql") if "ON outbox_relay TO" in code]
     with relayed.connect() as conn:
         of_relay = [line for line in grants.splitlines() if "shop_relay" in line]
         conn.execute("".join(of_relay).replace("shop_relay", site.writer).encode())

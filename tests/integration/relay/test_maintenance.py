@@ -31,7 +31,7 @@ GRANT ALL ON outbox_relay_batch, outbox_publisher, outbox_dead_letter TO {role}
 @pytest.mark.core
 def test_the_commands_in_the_relay_guide_deliver_an_event_without_warnings(untouched: Pipeline) -> None:
     pipeline = untouched.changed(kafka={"defaults": {"config": {"retention.ms": 1209600000}}})  # as from init
-    for line in pages.blocks(pages.read("how-to/relay"))[0].commands():
+    for line in pages.blocks(pages.read("how-to/deploy/relay"))[0].commands():
         done = pipeline.run(*shlex.split(line, comments=True)[1:])
         assert (done.code, "warning" in done.err) == (ExitCode.OK, False), done.err
     assert "delivered 1 " in done.out

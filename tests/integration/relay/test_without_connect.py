@@ -110,7 +110,7 @@ def test_a_running_relay_uses_added_partitions_from_its_next_event(shop: Relayed
         blocked = wider.run(*command)
         assert (blocked.code, "outboxctl apply --add-partitions" in blocked.err) == (1, True)
 
-    for line in pages.code("how-to/change-partitions", "sh")[1].splitlines():
+    for line in pages.code("how-to/change/change-partitions", "sh")[1].splitlines():
         done = wider.run(*shlex.split(line, comments=True)[1:])
         assert done.code == (ExitCode.DIFFERENT if "exits 3" in line else ExitCode.OK), done.err
 

@@ -1,4 +1,4 @@
-"""Every command works on secured servers with the rights that docs/how-to/secure.md lists for it."""
+"""Every command works on secured servers with the rights that docs/how-to/deploy/secure.md lists for it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The roles of docs/how-to/secure.md, for an application that owns its database and runs migrations."""
+"""The roles of docs/how-to/deploy/secure.md, for an application that owns and migrates its database."""
 
 from __future__ import annotations
 

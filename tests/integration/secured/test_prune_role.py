@@ -1,4 +1,4 @@
-"""The role for `prune` in docs/how-to/secure.md does its work, and leads to no stronger role."""
+"""The role for `prune` in docs/how-to/deploy/secure.md does its work, and leads to no stronger role."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ CHANGES = (
     "SELECT data FROM pg_logical_slot_get_binary_changes"
     "(%s, NULL, NULL, 'proto_version', '1', 'publication_names', 'dbz_publication')"
 )
-(OF_GUIDE,) = pages.code("how-to/watch-debezium", "sql")
+(OF_GUIDE,) = pages.code("how-to/existing/watch-debezium", "sql")
 
 
 def set_up(database: Database) -> None:

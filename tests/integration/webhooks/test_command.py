@@ -78,14 +78,14 @@ def test_webhook_commands_manage_an_endpoint_from_creation_to_removal(hooks: Hoo
 def test_the_commands_in_the_webhooks_guide_run_successfully(
     hooks: Hooks, outboxctl: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    exec(pages.code("how-to/webhooks", "python")[0], {})
+    exec(pages.code("how-to/extras/webhooks", "python")[0], {})
     monkeypatch.setenv("ACME_SECRET", SECRET)
     monkeypatch.setattr("sys.path", [*sys.path])
     monkeypatch.setitem(sys.modules, "sender", SimpleNamespace(app=hooks.app()))
-    for line in "".join(pages.code("how-to/webhooks", "sh")).splitlines():
+    for line in "".join(pages.code("how-to/extras/webhooks", "sh")).splitlines():
         outboxctl(re.sub(r"\S+://\S+", f"{hooks.receiver.url} --allow-http", line.removeprefix("outboxctl")))
     [request] = hooks.receiver.requests
-    assert list(request.event) == list(json.loads(pages.code("how-to/webhooks", "json")[0]))
+    assert list(request.event) == list(json.loads(pages.code("how-to/extras/webhooks", "json")[0]))
 
 
 def test_webhook_command_usage_errors_print_a_one_line_message(outboxctl: Run) -> None:

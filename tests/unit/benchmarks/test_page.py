@@ -80,10 +80,13 @@ def test_readme_benchmark_table_has_one_figure_and_one_baseline_in_each_row() ->
 
 
 def test_performance_page_compares_handlers_with_a_local_and_a_distant_database() -> None:
-    rows = [line for line in page.generated(stored(DEFAULT))[page.PAGE].split("\n") if "away and on" in line]
-    assert len(rows) == 2
-    assert all("| **30 and 30 events/s** | 20 and 20 events/s" in row for row in rows)
-    assert all(row.endswith("with an inbox |") for row in rows)
+    text = page.generated(stored(DEFAULT))[page.PAGE]
+    for row in (summary.CONCURRENT, summary.BATCHES):
+        for where in ("at 1 ms", "on loopback"):
+            figures = (
+                f"| {row.label}, database {where} | **30 events/s** | {row.references[0]}: 20 events/s |"
+            )
+            assert text.count(figures) == 1
 
 
 def test_performance_page_shows_the_results_of_the_table_growth_benchmark() -> None:

@@ -72,7 +72,7 @@ def test_example_connector_files_pass_validation_without_warnings(capsys: pytest
     folder = pages.ROOT / "connectors/examples"
     assert cli.run(["--json", "connectors", "validate", "--file", str(folder)], Interruption()) == ExitCode.OK
     assert [entry["connector"] for entry in json.loads(capsys.readouterr().out)] == ["shipping", "inventory"]
-    assert pages.code("how-to/register-connectors", "json") == [
+    assert pages.code("how-to/existing/register-connectors", "json") == [
         (folder / "inventory.json").read_text("utf-8")
     ]
 

@@ -106,7 +106,7 @@ def test_memory_outbox_rejects_the_same_mistakes_as_postgres(
 
 @pytest.mark.parametrize("runner", ["django test", "pytest"])
 def test_testing_guide_examples_work_in_a_django_project_on_sqlite(tmp_path: Path, runner: str) -> None:
-    section = pages.read("how-to/testing").split("## Without PostgreSQL\n")[1]
+    section = pages.read("how-to/write/testing").split("## Without PostgreSQL\n")[1]
     with_pytest, switch, with_django = (block.text for block in pages.blocks(section)[:3])
     if runner == "pytest":
         modules = {"settings": SETTINGS, "test_shop": with_pytest + EXISTING_TESTS}

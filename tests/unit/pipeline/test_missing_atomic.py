@@ -66,7 +66,7 @@ class InTestCase(Calls, TestCase):
 def test_testing_guide_settings_turn_the_missing_atomic_warning_into_an_error(
     tmp_path: Path, runner: str
 ) -> None:
-    section = pages.read("how-to/testing").split("## A missing `atomic()` in Django\n")[1]
+    section = pages.read("how-to/write/testing").split("## A missing `atomic()` in Django\n")[1]
     for_pytest, for_django = (block.text for block in pages.blocks(section)[:2])
     if runner == "pytest":
         files = {"settings.py": SETTINGS, "pytest.ini": for_pytest}

@@ -51,16 +51,17 @@ def test_runbook_list_includes_every_verdict_in_text_and_json(capsys: pytest.Cap
 @pytest.mark.parametrize(
     ("name", "remedy"),
     [
-        ("slot-lost", "did you mean slot_lost?"),
-        ("../../../../README", "to list the names"),
-        ("", "to list the names"),
-        ("docs/how-to/recover.md.", "did you mean docs/how-to/recover.md?"),
-        ("how-to/recover.md", "did you mean docs/how-to/recover.md?"),
-        ("docs/how-to/recover.md#nowhere", "omit the anchor"),
-        ("docs", "start with outboxctl runbook docs/index.md"),
-        ("docs/../README.md", "there is no page"),
-        ("docs/conf.py", "there is no page"),
-        pytest.param(str(pages.ROOT / "README.md"), "there is no page", id="absolute path"),
+        ("slot-lost", "did you mean slot_lost or "),
+        ("../../../../README", "no verdict, alert or page"),
+        ("", "to list the runbooks"),
+        ("docs/how-to/operate/recover.md.", "did you mean recover"),
+        ("Recover", "did you mean recover"),
+        ("docs/how-to/upgrade-postgres.md", "did you mean upgrade-postgresql"),
+        ("docs/how-to/operate/recover.md#nowhere", "omit the anchor"),
+        ("docs", "outboxctl runbook index for the pages"),
+        ("docs/../CONTRIBUTING.md", "no verdict, alert or page"),
+        ("docs/conf.py", "no verdict, alert or page"),
+        pytest.param(str(pages.ROOT / "README.md"), "no verdict, alert or page", id="absolute path"),
     ],
 )
 def test_an_unknown_runbook_name_gives_a_one_line_hint(
@@ -71,10 +72,41 @@ def test_an_unknown_runbook_name_gives_a_one_line_hint(
     assert remedy in line
 
 
+@pytest.mark.parametrize(
+    ("name", "path"),
+    [
+        ("recover", "docs/how-to/operate/recover.md"),
+        ("recover.md", "docs/how-to/operate/recover.md"),
+        ("docs/how-to/recover.md", "docs/how-to/operate/recover.md"),
+        ("docs/how-to/testing.md", "docs/how-to/write/testing.md"),
+        ("project/testing", "docs/project/testing.md"),
+        ("relay", "docs/how-to/deploy/relay.md"),
+        ("docs/reference/relay.md", "docs/reference/relay.md"),
+        ("index", "docs/index.md"),
+    ],
+)
+def test_runbook_command_finds_a_page_by_its_name_in_any_folder(
+    name: str, path: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert runbook(name) == ExitCode.OK
+    assert capsys.readouterr().out == documentation.read(path)
+
+
+def test_the_whole_path_of_a_page_selects_that_page_even_if_another_has_its_name() -> None:
+    assert [path for path in documentation.paths() if documentation.find(path) != path] == []
+
+
+def test_no_two_guides_have_the_same_name_and_no_page_has_that_of_a_runbook() -> None:
+    guides = [path.stem for path in pages.DOCS.glob("how-to/*/*.md")]
+    assert len(guides) == len(set(guides))
+    assert {path.stem for path in pages.SITE}.isdisjoint(path.stem for path in pages.RUNBOOKS)
+
+
 def test_runbook_command_can_print_every_docs_page_and_section_mentioned_in_the_code() -> None:
     packages = [pages.ROOT / name / f"outbox_{name}" for name in ("connectors", "consumers", "pipeline")]
     references = pages.references_in(*packages, pages.ROOT / "examples" / "kubernetes")
     assert len(references) > 20
+    assert {reference.partition("#")[0] for reference in references} <= set(documentation.paths())
     assert [reference for reference in references if runbook(reference) != ExitCode.OK] == []
 
 
@@ -89,7 +121,7 @@ def test_runbook_output_ends_with_the_commands_that_print_the_linked_docs_pages(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     runbook("slot_lost")
-    assert capsys.readouterr().out.endswith("\noutboxctl runbook docs/how-to/recover.md\n")
+    assert capsys.readouterr().out.endswith("\noutboxctl runbook docs/how-to/operate/recover.md\n")
 
 
 def test_runbook_command_keeps_code_blocks_and_strips_html_comments_from_docs_pages(
@@ -125,7 +157,7 @@ def test_runbook_command_prints_a_page_even_if_the_locale_cannot_encode_every_ch
 
 
 def test_bash_completes_docs_page_paths_for_the_runbook_command() -> None:
-    request = {"COMP_WORDS": "outboxctl runbook docs/how-to/recov", "COMP_CWORD": "2"}
+    request = {"COMP_WORDS": "outboxctl runbook docs/how-to/operate/recov", "COMP_CWORD": "2"}
     environ = os.environ | request | {"_OUTBOXCTL_COMPLETE": "bash_complete"}
     offered = subprocess.check_output([sys.executable, "-m", "outbox_pipeline"], env=environ, text=True)
-    assert offered.split() == ["plain,docs/how-to/recover.md"]
+    assert offered.split() == ["plain,docs/how-to/operate/recover.md"]

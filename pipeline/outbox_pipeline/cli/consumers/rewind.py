@@ -144,7 +144,7 @@ def _confirm(invocation: Invocation, plan: RewindPlan, forgotten: int) -> None:
             invocation,
             f"Kafka no longer has the beginning of {some_of(truncated)}, so the result would be incomplete",
             [
-                "to rebuild a read model, load its source rows again: see docs/how-to/read-model.md",
+                "to rebuild a read model, load its source rows again: see docs/how-to/consume/read-model.md",
                 "to apply only the remaining events, add --yes",
             ],
         )

@@ -48,7 +48,7 @@ ADOPT: Final = outboxctl("adopt")
 NEW_SNAPSHOT: Final = NextStep(
     "the changes in the gap cannot be read again. Take a new snapshot of the tables. A snapshot omits rows "
     "that were deleted in the gap, so also rebuild or reconcile any data derived from those rows. "
-    "See docs/how-to/watch-debezium.md"
+    "See docs/how-to/existing/watch-debezium.md"
 )
 # The libpq parameters that lead to the same server as the same user. None of them is a secret.
 _OF_ONE_SERVER: Final = ("host", "hostaddr", "port", "target_session_attrs")

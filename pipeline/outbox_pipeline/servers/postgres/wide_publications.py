@@ -22,7 +22,8 @@ from outbox_pipeline.servers.postgres.catalog import DEBEZIUM, read_publication_
 _HIDDEN: Final = "<insufficient privilege>"
 REMEDY: Final = (
     "change that publication to list its tables by name. Or disable the subscription, run this command, and "
-    "create the new tables on the subscriber before you enable it (docs/how-to/provision.md#neighbours)"
+    "create the new tables on the subscriber before you enable it "
+    "(docs/how-to/deploy/provision.md#neighbours)"
 )
 
 

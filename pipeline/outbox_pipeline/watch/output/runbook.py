@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from difflib import get_close_matches
 from importlib import resources
 
-from outbox_connectors.errors import UsageError
 from outbox_connectors.shared.text.shell import Command, outboxctl
 
 _FOLDER = resources.files(__package__) / "runbooks"
@@ -17,11 +15,7 @@ def names() -> list[str]:
 
 
 def read(name: str) -> str:
-    """Return the runbook of a verdict or an alert. Raises UsageError if there is none."""
-    if name not in names():
-        similar = get_close_matches(name, names(), n=1)
-        remedy = f"did you mean {similar[0]}?" if similar else f"run {outboxctl('runbook')} to list the names"
-        raise UsageError(f"no verdict or alert is named {name!r}", remedy=remedy)
+    """Return the runbook with one of the `names`."""
     return (_FOLDER / f"{name}.md").read_text("utf-8")
 
 

@@ -50,7 +50,7 @@ _DOWN_ELSEWHERE = Problem(
     NextStep(
         "start the connector in that service, or check the connector's log. If the log reports that the "
         "offset is 'no longer available', or that a row causes a failure, see "
-        "docs/how-to/managed-connect.md"
+        "docs/how-to/deploy/managed-connect.md"
     ),
 )
 

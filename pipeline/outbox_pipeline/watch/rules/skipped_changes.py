@@ -26,7 +26,8 @@ from outbox_pipeline.watch.rules.next_steps import change_publication, identifie
 from outbox_pipeline.watch.rules.slot_and_offset import remembered
 
 _SNAPSHOT_OR_ACCEPT = (
-    "the skipped changes cannot be read again. Take a new snapshot (see docs/how-to/watch-debezium.md), "
+    "the skipped changes cannot be read again. Take a new snapshot "
+    "(see docs/how-to/existing/watch-debezium.md), "
     "then run this command to accept the loss. The snapshot will not include deleted rows. If you do not "
     "need the changes, you can accept the loss without a snapshot"
 )

@@ -334,7 +334,7 @@ _MEANINGS: Mapping[FailureCause, Problem] = {
         "the connector's output plug-in is not installed or not allowed on the server",
         NextStep(
             'set plugin.name="pgoutput", which is part of PostgreSQL, and register the connector again. If '
-            "the connector already has a slot, see docs/how-to/move-to-pgoutput.md"
+            "the connector already has a slot, see docs/how-to/existing/move-to-pgoutput.md"
         ),
     ),
     # Debezium's own message suggests dropping the publication, which other connectors may be reading.
