@@ -1,4 +1,4 @@
-"""Find a consumer application by name: `module:attribute`.
+"""Find a consumer application by `module:attribute`, and check, rewind, rename or split it.
 
 The modules of this package implement the commands that take such a name: `check` tests a deployment, `rewind`
 moves a group's positions back, `rename` moves the inbox's rows to another name, and `account` determines the
