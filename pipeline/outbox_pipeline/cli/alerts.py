@@ -84,7 +84,9 @@ def runbook_(name: str | None) -> CommandResult:
 
 def _page(name: str) -> CommandResult:
     reference, _, anchor = name.partition("#")
-    path = documentation.find(reference)
+    if reference in runbook.names():
+        raise UsageError(f"the runbook {reference} is printed only as a whole", remedy="omit the anchor")
+    path = documentation.find(reference, anchor)
     if path is None:
         raise UsageError(f"no verdict, alert or page is named {reference!r}", remedy=_suggestion(reference))
 
@@ -97,6 +99,6 @@ def _suggestion(reference: str) -> str:
     names = {
         one.lower(): one for one in (*map(documentation.name_of, documentation.paths()), *runbook.names())
     }
-    if nearest := get_close_matches(documentation.name_of(reference).lower(), names, n=3):
+    if nearest := get_close_matches(documentation.name_of(reference).lower(), names, cutoff=0.7):
         return f"did you mean {' or '.join(names[one] for one in nearest)}?"
     return f"run {outboxctl('runbook')} to list the runbooks, or {runbook.command('index')} for the pages"

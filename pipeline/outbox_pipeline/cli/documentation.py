@@ -31,14 +31,18 @@ def name_of(path: str) -> str:
     return posixpath.basename(path).removesuffix(".md")
 
 
-def find(reference: str) -> str | None:
+def find(reference: str, anchor: str = "") -> str | None:
     """Return the path of the page with the name in `reference`, in whichever folder it is.
 
-    Among several pages with that name, the one that shares the most folders with `reference` is chosen.
+    If several pages have that name, the folders in `reference` decide, and then the `anchor`.
     """
     folders = set(reference.split("/")[:-1])
-    named = [path for path in paths() if name_of(path) == name_of(reference)]
-    return max(named, key=lambda path: len(folders.intersection(path.split("/"))), default=None)
+
+    def fit(path: str) -> tuple[int, bool]:
+        has_section = _section((_ROOT / path).read_text("utf-8"), anchor) is not None
+        return len(folders.intersection(path.split("/"))), has_section
+
+    return max((path for path in paths() if name_of(path) == name_of(reference)), key=fit, default=None)
 
 
 def read(path: str, anchor: str = "") -> str:

@@ -51,8 +51,10 @@ def test_runbook_list_includes_every_verdict_in_text_and_json(capsys: pytest.Cap
 @pytest.mark.parametrize(
     ("name", "remedy"),
     [
-        ("slot-lost", "did you mean slot_lost or "),
-        ("../../../../README", "no verdict, alert or page"),
+        ("slot-lost", "did you mean slot_lost"),
+        ("slot_lost#look-here", "omit the anchor"),
+        ("docs/how-to/deploy/relay.md#memory", "omit the anchor"),
+        ("../../../../LICENSE", "to list the runbooks"),
         ("", "to list the runbooks"),
         ("docs/how-to/operate/recover.md.", "did you mean recover"),
         ("Recover", "did you mean recover"),
@@ -82,6 +84,7 @@ def test_an_unknown_runbook_name_gives_a_one_line_hint(
         ("project/testing", "docs/project/testing.md"),
         ("relay", "docs/how-to/deploy/relay.md"),
         ("docs/reference/relay.md", "docs/reference/relay.md"),
+        ("relay#memory", "docs/reference/relay.md#memory"),
         ("index", "docs/index.md"),
     ],
 )
@@ -89,7 +92,7 @@ def test_runbook_command_finds_a_page_by_its_name_in_any_folder(
     name: str, path: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert runbook(name) == ExitCode.OK
-    assert capsys.readouterr().out == documentation.read(path)
+    assert capsys.readouterr().out == documentation.read(*path.split("#"))
 
 
 def test_the_whole_path_of_a_page_selects_that_page_even_if_another_has_its_name() -> None:
