@@ -87,9 +87,9 @@ def test_first_screen_of_the_readme_has_the_commands_to_install_run_and_test() -
     assert "make test" in test
 
 
-def test_readme_has_the_key_examples_and_then_limits_figures_and_pages_in_under_220_lines() -> None:
+def test_readme_has_limits_figures_and_pages_before_the_further_examples_in_under_220_lines() -> None:
     readme = (ROOT / "README.md").read_text("utf-8")
     assert readme.count("\n") < 220
-    parts = ("exactly once", "outbox.add", "register", "claim(", "your own code", "its PostgreSQL")
-    places = [readme.index(part) for part in (*parts, "<!-- measured: readme -->", "## Documentation")]
+    start = ("exactly once", "outbox.add", "its PostgreSQL", "<!-- measured: readme -->", "## Documentation")
+    places = [readme.index(part) for part in (*start, "register --file", "claim(", "your own code")]
     assert places == sorted(places)

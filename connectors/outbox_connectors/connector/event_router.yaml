@@ -174,7 +174,7 @@
   why: This interval delays every event, by half a second with the default. A shorter one costs CPU while the connector is idle.
 - key: producer.override.linger.ms
   value: "2"
-  why: The producer waits this long to batch events. The default is 5 ms. With 0, a backlog was delivered up to a quarter more slowly.
+  why: The producer waits this long to batch events. The default is 5 ms. With 0, a backlog is delivered more slowly.
 - key: max.queue.size.in.bytes
   value: "67108864"
   why: By default, the queue is limited only by its number of rows, and 8,192 large payloads can take 8 GB.

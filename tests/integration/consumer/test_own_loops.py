@@ -71,7 +71,10 @@ def killed_afterwards(program: Path) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def test_readme_shows_the_same_confluent_kafka_loop_as_the_guide() -> None:
-    assert example_under("With confluent-kafka") in (pages.ROOT / "README.md").read_text("utf-8")
+    example = example_under("With confluent-kafka").replace(
+        "billing", "invoices"
+    )  # not the quick start's name
+    assert example in (pages.ROOT / "README.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("client", CLIENTS)
