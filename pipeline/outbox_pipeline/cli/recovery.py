@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
 
 import click
 
 from outbox_connectors.definition import Definition, RowPolicy
-from outbox_connectors.errors import ExitCode, Failed, UsageError
+from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import count
 from outbox_connectors.shared.text.shell import outboxctl
@@ -28,15 +25,13 @@ from outbox_pipeline.cli.options import (
     yes_option,
 )
 from outbox_pipeline.cli.output import CommandResult
-from outbox_pipeline.recovery import missing_rows, recover
+from outbox_pipeline.recovery import missing_rows, recover, write_off
 from outbox_pipeline.recovery.missing_rows import WriteOff
 from outbox_pipeline.servers.postgres.positions import RECOVER
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.servers.state.publisher import Publisher
-from outbox_pipeline.servers.state.scope import LossKind, ScopePart
 from outbox_pipeline.servers.state.scope import parse as parse_scope
-from outbox_pipeline.watch.past.gap_files import GapFiles
 
 
 @click.command("recover")
@@ -190,78 +185,29 @@ def write_off_(
     if scope is not None and (ids or only_unknown):
         raise UsageError("--scope cannot be used with --id or --only-unknown", remedy="leave them out")
 
-    parts = () if scope is None else parse_scope(scope)
-    return _write_off(invocation, reason, parts, ids, only_unknown=only_unknown, yes=yes, dry_run=dry_run)
-
-
-def _write_off(
-    invocation: Invocation,
-    reason: str,
-    parts: Sequence[ScopePart],
-    ids: Sequence[str],
-    *,
-    only_unknown: bool,
-    yes: bool,
-    dry_run: bool,
-) -> CommandResult:
-    """Write off the losses recorded in the database, and then those recorded on this machine.
-
-    `parts` is the parsed --scope option, or empty if it was not given. The user is asked to confirm the
-    losses, unless `parts`, `ids`, `yes` or `dry_run` is set. Raises Refused if the losses have changed since
-    they were shown.
-    """
-    gaps_by_folder = {} if ids or only_unknown else _read_local_gaps(invocation.load_definition(), parts)
-    local_gaps = tuple(chain.from_iterable(gaps_by_folder.values()))
-
-    # Split the scope into local and database parts. Tables in the scope belong to the local gaps. If there
-    # are no local gaps, a scope that includes a table is rejected as out of date.
-    table_parts = [part for part in parts if part.kind is LossKind.TABLE and local_gaps]
-    local_parts = {*table_parts, *(gap.scope for gap in local_gaps)}
-    database_parts = [part for part in parts if part not in local_parts]
-    if invocation.observes and database_parts:
-        raise missing_rows.out_of_date()
-
-    def write_off_in_database(*, dry_run: bool, shown: WriteOff | None = None) -> WriteOff:
-        """Write off the losses recorded in the database.
-
-        Does nothing if the pipeline is only observed, or if the scope includes none of these losses.
-        Otherwise, even a dry run waits for the pipeline's lock and may compare all rows with Kafka.
-        """
-        if invocation.observes or (parts and not database_parts):
-            return WriteOff()
-        with invocation.open_pipeline() as pipeline:
-            return missing_rows.write_off(
-                pipeline,
-                reason,
-                ids=ids,
-                only_unknown=only_unknown,
-                scope=database_parts,
-                shown=shown,
-                dry_run=dry_run,
-            )
+    request = write_off.WriteOffRequest(
+        reason, () if scope is None else parse_scope(scope), ids, only_unknown
+    )
+    open_pipeline = None if invocation.observes else invocation.open_pipeline
+    selection = write_off.SelectedLosses(request, invocation.load_definition(), open_pipeline)
+    local_gaps = selection.local_gaps
 
     shown = None
-    if not (parts or ids or yes or dry_run):  # hold no lock or snapshot while waiting for the user
-        shown = write_off_in_database(dry_run=True)
+    if not (request.scope or ids or yes or dry_run):  # hold no lock or snapshot while waiting for the user
+        shown = selection.preview()
         if shown != WriteOff() or local_gaps:
             invocation.show(
                 CommandResult(None, _write_off_lines(invocation, shown, local_gaps, dry_run=True))
             )
             invocation.confirm("Write off these losses?", "write-off", yes=False)
-        if not only_unknown and gaps_by_folder != _read_local_gaps(invocation.load_definition(), parts):
-            raise missing_rows.out_of_date()
-
-    done = write_off_in_database(dry_run=dry_run, shown=shown)
-    if not dry_run:
-        newer_here = _write_off_here(gaps_by_folder, table_parts, reason)
-        done = replace(done, newer_gaps=(*done.newer_gaps, *newer_here))
+    done = selection.preview() if dry_run else selection.write_off(shown)
 
     document = replace(done, gaps=(*done.gaps, *local_gaps)).document()
     lines = _write_off_lines(invocation, done, local_gaps, dry_run=dry_run)
-    if table_parts:
+    if selection.tables:
         lines.append(
-            f"the write-off also covers the changes to {count(len(table_parts), 'table')} that were reported "
-            "as missing from Kafka, unless more changes have gone missing since that report"
+            f"the write-off also covers the changes to {count(len(selection.tables), 'table')} that were "
+            "reported as missing from Kafka, unless more changes have gone missing since that report"
         )
     code = ExitCode.WARNING if done.newer_gaps else ExitCode.OK
     return CommandResult({**document, "dry_run": dry_run}, lines, code)
@@ -288,39 +234,3 @@ def _write_off_lines(
         why = "a gap stays open, because the same problem has occurred again"
         lines.append(output.warning_line(f"{why}: {gap}; see {outboxctl('status')}"))
     return lines
-
-
-def _read_local_gaps(definition: Definition, scope: Sequence[ScopePart]) -> dict[GapFiles, tuple[Gap, ...]]:
-    """Return the locally stored gaps that can be written off, grouped by folder.
-
-    An empty `scope` selects all gaps. Gaps that require a recovery are omitted, unless the pipeline is only
-    observed. Raises UnknownFormat if the file of a selected gap has a different format version.
-    """
-    gaps_by_folder = {}
-    for shard in definition.shards:
-        files = GapFiles.of(os.environ, shard)
-        gaps = (gap for gap in files.read() if shard.observed or not gap.needs_repair)
-        gaps_by_folder[files] = tuple(gap for gap in gaps if not scope or gap.scope in scope)
-        for gap in gaps_by_folder[files]:
-            files.check_format(gap)  # before anything is written off in the database
-    return {files: gaps for files, gaps in gaps_by_folder.items() if gaps}
-
-
-def _write_off_here(
-    gaps_by_folder: Mapping[GapFiles, tuple[Gap, ...]], tables: Sequence[ScopePart], reason: str
-) -> list[Gap]:
-    """Log the write-off in each local folder and remove the gaps. Raises Failed on a file error.
-
-    `tables` identifies the reported table changes that are missing from Kafka. A gap that has recurred since
-    it was read stays open. Returns those open gaps.
-    """
-    newer_gaps: list[Gap] = []
-    for files, gaps in gaps_by_folder.items():
-        try:
-            newer_gaps += files.write_off(gaps, reason, tables)
-        except OSError as error:
-            remedy = f"run this as the same user as {outboxctl('watch')}, with the same XDG_STATE_HOME"
-            raise Failed(
-                f"cannot be written: {error.strerror}", where=str(files.folder), remedy=remedy
-            ) from error
-    return newer_gaps
