@@ -23,11 +23,11 @@ from outbox_pipeline.connect.answers import exceptions
 from outbox_pipeline.database_checks import (
     connector_privileges,
     database_checks,
-    delete_exemptions,
     missing_heartbeat,
     server,
 )
 from outbox_pipeline.database_checks.database_checks import ConnectorState
+from outbox_pipeline.diagnostics import delete_exemptions
 from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import auxiliary, dotted_types, tables
 from outbox_pipeline.reconciliation import Reconciler

@@ -10,13 +10,9 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-import os
-import re
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
-from pathlib import Path
 from typing import Final
 
 from outbox_connectors.connector import changes, wire_form
@@ -30,7 +26,6 @@ from outbox_connectors.errors import AccessDenied, Failed, LoginFailed, Refused,
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.text import masking
-from outbox_connectors.shared.text.escaping import json_text
 from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_connectors.shared.text.masking import Secret
 from outbox_connectors.shared.text.shell import outboxctl
@@ -237,29 +232,6 @@ def _unpublishes(config: Mapping[str, str], other: Mapping[str, str]) -> bool:
     if tables := changes.named_tables(other):
         return not all(passes_filters(config, table) for table in tables)
     return any(config.get(key) and config[key] != other.get(key) for key in FILTER_LISTS)
-
-
-def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime) -> Path:
-    """Save a configuration to a new file with mode 0600, and return the path.
-
-    Plain-text secrets are included so that the configuration can be restored. Raises Failed if the file
-    cannot be written.
-    """
-    safe_name = re.sub(r"[^A-Za-z0-9._-]", "_", name)
-    path = folder / f"{safe_name}.{now:%Y%m%dT%H%M%S.%fZ}.json"
-    document = {"name": name, "config": {key: value for key, value in config.items() if key != "name"}}
-
-    try:
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
-            file.write(json_text(document, indent=2) + "\n")
-    except OSError as error:
-        raise Failed(
-            f"the current configuration cannot be saved: {error.strerror}",
-            where=str(path),
-            remedy="choose a folder with --backup-dir; nothing was changed",
-        ) from error
-    return path
 
 
 def await_worker(client: ConnectClient, name: str, seconds: float, on_progress: OnProgress) -> None:

@@ -28,15 +28,13 @@ from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED, ConnectClient
 from outbox_pipeline.database_checks import (
     connector_checks,
     database_checks,
-    delete_exemptions,
     missing_heartbeat,
-    patroni,
-    role_reach,
     server,
 )
 from outbox_pipeline.database_checks.database_checks import LATE_PUBLICATION, ConnectorState, SourceDatabase
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.kafka import event_topics
+from outbox_pipeline.diagnostics import delete_exemptions, patroni, role_reach
 from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import (
     debezium_connector,

@@ -27,6 +27,7 @@ from outbox_pipeline.connect import control, offsets, registration, source_serve
 from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.new_topics import with_replicas
 from outbox_pipeline.connect.registration import Registration
+from outbox_pipeline.registration.saved_configurations import save_copy
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import shard_layout
 from outbox_pipeline.servers.state import local_state
@@ -173,7 +174,7 @@ def save_previous(target: Target, plan: Registration, folder: Path | None, optio
     """
     state_folder = local_state.path_of(os.environ, "connectors", target.client.url)
     try:
-        path = registration.save_copy(folder or state_folder, plan.name, plan.live or {}, datetime.now(UTC))
+        path = save_copy(folder or state_folder, plan.name, plan.live or {}, datetime.now(UTC))
     except Failed as error:
         if folder is not None:
             raise

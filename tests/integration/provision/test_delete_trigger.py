@@ -15,7 +15,7 @@ from fixtures.stack import Database
 from outbox_connectors.definition import Partitioning, RowPolicy
 from outbox_connectors.findings import Finding
 from outbox_pipeline import outbox
-from outbox_pipeline.database_checks import delete_exemptions
+from outbox_pipeline.diagnostics import delete_exemptions
 from outbox_pipeline.frameworks import ddl
 from outbox_pipeline.reconciliation import kept_rows
 from outbox_pipeline.servers import Connection

@@ -6,7 +6,7 @@ import ipaddress
 
 import pytest
 
-from outbox_pipeline.database_checks.role_reach import HbaRule, admitting
+from outbox_pipeline.diagnostics.role_reach import HbaRule, admitting
 
 
 def rule(number: int, line: str) -> HbaRule:

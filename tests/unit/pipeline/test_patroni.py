@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from outbox_pipeline.database_checks import patroni, server
+from outbox_pipeline.database_checks import server
 from outbox_pipeline.database_checks.server import LiveServer
+from outbox_pipeline.diagnostics import patroni
 from outbox_pipeline.servers.postgres import providers
 from support.watch_samples import SLOT
 

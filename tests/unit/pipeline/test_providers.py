@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from outbox_pipeline.database_checks import role_reach
+from outbox_pipeline.diagnostics import role_reach
 from outbox_pipeline.provision import message_rights
 from outbox_pipeline.servers.postgres import providers
 from outbox_pipeline.watch.rules import task_failures

@@ -21,8 +21,8 @@ from outbox_pipeline.connect.registration import (
     differences,
     explain,
     objections,
-    save_copy,
 )
+from outbox_pipeline.registration.saved_configurations import save_copy
 
 
 def test_config_diff_lists_changed_properties_with_secrets_masked() -> None:
