@@ -23,6 +23,7 @@ from outbox_connectors.shared.text.escaping import json_text
 from outbox_consumers import Consumer, DeadLetterLimit, DurableInbox, Event, Policies, RetryStrategy
 from outbox_consumers.durable import steps
 from outbox_consumers.inbox import schema
+from outbox_pipeline.cli import tailed_records
 from outbox_pipeline.servers.kafka import topic_reader
 from support.raw_records import RawRecord, write_raw
 from support.waiting import until
@@ -109,7 +110,7 @@ def test_fuzzed_records_do_not_block_a_consumer_or_garble_the_tail_output(
         check_output(bench, caplog)
         for arrived in reader.read(0.1):
             assert (
-                "".join(topic_reader.row(arrived)) + json_text(topic_reader.document(arrived))
+                "".join(tailed_records.row(arrived)) + json_text(tailed_records.document(arrived))
             ).isprintable()
 
     with running(app):

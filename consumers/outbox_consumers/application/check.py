@@ -22,7 +22,7 @@ from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_consumers import sql
 from outbox_consumers.application import Application
 from outbox_consumers.application.consumer_topics import ConsumerTopics, open_consumer_topics
-from outbox_consumers.application.topics import event_reader, open_topics, receiver_of, type_text
+from outbox_consumers.application.receiver import event_reader, open_topics, receiver_of, type_text
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable import DurableInbox
 from outbox_consumers.errors import (

@@ -12,7 +12,7 @@ from urllib.parse import unquote_to_bytes
 import psycopg
 
 from outbox_consumers.application.account import HandlerStarts
-from outbox_consumers.application.topics import event_reader, open_topics, type_text
+from outbox_consumers.application.receiver import event_reader, open_topics, type_text
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
 from outbox_consumers.loop.group_member import partition_of

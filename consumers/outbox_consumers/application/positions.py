@@ -19,8 +19,8 @@ from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.formatting import count
 from outbox_consumers.application.account import HandlerStarts
 from outbox_consumers.application.consumer_topics import open_consumer_topics
+from outbox_consumers.application.receiver import event_reader, group_of, open_topics, undecodable
 from outbox_consumers.application.rename_plan import RenamePlan
-from outbox_consumers.application.topics import event_reader, group_of, open_topics, undecodable
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event

@@ -23,8 +23,8 @@ from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import durable, sql
 from outbox_consumers.application import Application
 from outbox_consumers.application.positions import Resumption, find_resumption, read_positions, resume
+from outbox_consumers.application.receiver import group_of, open_topics, receiver_of
 from outbox_consumers.application.rename_plan import FormerRows, RenamePlan
-from outbox_consumers.application.topics import group_of, open_topics, receiver_of
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.failures.dead_letter import storable
 from outbox_consumers.inbox import retention, row_security

@@ -26,7 +26,7 @@ from outbox_connectors.errors import Failed, Refused
 from outbox_consumers import sql
 from outbox_consumers.application.account import HandlerStarts
 from outbox_consumers.application.consumer_topics import ConsumerTopics
-from outbox_consumers.application.topics import event_reader, group_of, type_text, undecodable
+from outbox_consumers.application.receiver import event_reader, group_of, type_text, undecodable
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import MissingTopic
 from outbox_consumers.event import Event

@@ -25,8 +25,14 @@ from outbox_connectors.shared.text.formatting import OnProgress
 from outbox_consumers import sql
 from outbox_consumers.application import Application, rename, rename_plan
 from outbox_consumers.application.consumer_topics import open_consumer_topics
+from outbox_consumers.application.receiver import (
+    event_reader,
+    group_of,
+    open_topics,
+    receiver_of,
+    undecodable,
+)
 from outbox_consumers.application.rename_plan import RenamePlan
-from outbox_consumers.application.topics import event_reader, group_of, open_topics, receiver_of, undecodable
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import MissingTopic
 from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of

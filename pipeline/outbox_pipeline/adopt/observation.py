@@ -31,10 +31,10 @@ from outbox_pipeline.adopt.description import (
     describe,
     pipeline_name,
 )
+from outbox_pipeline.adopt.kafka_cluster import is_cluster_of
 from outbox_pipeline.adopt.survey import ExistingConnector
 from outbox_pipeline.connect import source_login, source_server
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.connect.kafka_cluster import is_cluster_of
 from outbox_pipeline.connect.source_server import UnknownServer
 from outbox_pipeline.connect.transport import CONNECT_OUTAGE, ConnectIsDown
 from outbox_pipeline.servers import Connection, postgres, time_limits

@@ -17,7 +17,7 @@ from outbox_connectors.shared.text import formatting
 from outbox_connectors.shared.text.shell import outboxctl, sentence
 from outbox_consumers import sql
 from outbox_consumers.application.account import Account, EventState, StateReason, sees_all_entries
-from outbox_consumers.application.topics import type_text
+from outbox_consumers.application.receiver import type_text
 from outbox_consumers.handlers.database import find_qualified_name
 from outbox_pipeline.auditing import audit
 from outbox_pipeline.auditing.audit import audit_confirms

@@ -19,7 +19,7 @@ from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.record import HEADERS, JsonText, OutboxEvent
 from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_connectors.shared.text.escaping import json_text
-from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli import Invocation, output, pass_invocation, tailed_records
 from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.output import NOTHING, CommandResult, Lines
 from outbox_pipeline.destinations import destination_of
@@ -230,9 +230,9 @@ def _line(arrived: topic_reader.Arrival, names: Mapping[str, str], *, as_json: b
             arrived, headers=tuple((names.get(key, key), value) for key, value in arrived.headers)
         )
     return (
-        json_text(topic_reader.document(arrived), indent=None)
+        json_text(tailed_records.document(arrived), indent=None)
         if as_json
-        else "  ".join(topic_reader.row(arrived))
+        else "  ".join(tailed_records.row(arrived))
     )
 
 

@@ -35,6 +35,7 @@ from outbox_pipeline.database_checks.database_checks import LATE_PUBLICATION, Co
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.diagnostics import delete_exemptions, patroni, role_reach
+from outbox_pipeline.diagnostics.topic_replicas import replica_findings
 from outbox_pipeline.live_pipeline import Pipeline
 from outbox_pipeline.provision import (
     debezium_connector,
@@ -222,7 +223,7 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
     try:
         findings += destination_of(definition).read_risks()
         if definition.has_kafka:
-            findings += event_topics.replica_findings(event_topics.read_cluster(definition))
+            findings += replica_findings(event_topics.read_cluster(definition))
     except OutboxError as error:
         unreachable.append(str(error))
 
@@ -273,7 +274,7 @@ def _check_topics(definition: Definition) -> Iterator[Finding]:
         yield Finding(cause, NextStep(GIVE_ADDRESS), code="topics_not_checked", severity=Severity.OK)
         return
 
-    yield from event_topics.replica_findings(event_topics.read_cluster(definition))
+    yield from replica_findings(event_topics.read_cluster(definition))
     yield from checks.retention(definition, event_topics.read_retentions(definition))
 
 

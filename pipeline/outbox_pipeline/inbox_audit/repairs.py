@@ -13,7 +13,7 @@ from outbox_connectors.shared.text.formatting import count, duration
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import Command, Sentence, outboxctl, sentence
 from outbox_consumers.application.account import Account, EntryCount, EventState, StateReason
-from outbox_consumers.application.topics import type_text
+from outbox_consumers.application.receiver import type_text
 from outbox_consumers.loop.unknown_types import rewind_time
 from outbox_consumers.names.application_command import rewind_command, with_django_settings
 from outbox_consumers.names.stored_groups import StoredGroup

@@ -13,7 +13,7 @@ from fixtures.consumer import Bench, running, write_effect
 from outbox_connectors.errors import Refused
 from outbox_consumers import Consumer, DurableInbox, Event, Reject
 from outbox_consumers.application import consumer_topics, rewind
-from outbox_consumers.application.topics import open_topics
+from outbox_consumers.application.receiver import open_topics
 from outbox_consumers.inbox import retention
 from support import pages
 from support.kafka_admin import administrator

@@ -29,9 +29,9 @@ from outbox_pipeline.destinations.kafka.progress import ProgressWriter
 from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
 from outbox_pipeline.servers.kafka.topic_reader import Reader
-from outbox_pipeline.servers.kafka.unread_records import UnreadRecords
 from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames
 from outbox_pipeline.servers.state.relay_names import relay_names
+from outbox_pipeline.watch.sources.unread_records import UnreadRecords
 from support.denied_acls import denied
 from support.kafka_admin import administrator
 from support.network_proxy import NetworkProxy, network_proxy

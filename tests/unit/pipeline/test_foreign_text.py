@@ -24,7 +24,7 @@ from outbox_connectors.shared.text.escaping import json_text
 from outbox_consumers import Event
 from outbox_consumers.event import log_fields
 from outbox_pipeline.adopt import description
-from outbox_pipeline.cli import output, status
+from outbox_pipeline.cli import output, status, tailed_records
 from outbox_pipeline.cli.json_log import JsonLines
 from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
@@ -84,7 +84,7 @@ def test_json_output_escapes_control_characters_without_changing_the_value(
 ) -> None:
     output.show(output.CommandResult({"payload": text}), as_json=True)
     tailed = topic_reader.Arrival("orders", 0, 0, None, None, json.dumps(text).encode(), ())
-    for printed in (capsys.readouterr().out, json_text(topic_reader.document(tailed))):
+    for printed in (capsys.readouterr().out, json_text(tailed_records.document(tailed))):
         assert_harmless(printed)
         assert json.loads(printed)["payload"] == text
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.servers.kafka.unread_records import Unread
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Sample
+from outbox_pipeline.watch.sources.unread_records import Unread
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Verdict
 from support.watch_samples import HEALTHY, later, verdict, with_connect

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 from outbox_connectors.shared.text.escaping import json_text
+from outbox_pipeline.cli import tailed_records
 from outbox_pipeline.servers.kafka import topic_reader
 
 WHEN = datetime(2026, 11, 29, 12, 0, 0, 5000, tzinfo=UTC)
@@ -34,7 +35,7 @@ def arrived(
 
 
 def test_tail_command_shows_the_main_fields_of_a_record() -> None:
-    assert topic_reader.row(arrived()) == (
+    assert tailed_records.row(arrived()) == (
         "2026-11-29T11:59:59.999000Z",
         "outbox.event.order",
         "42",
@@ -45,8 +46,8 @@ def test_tail_command_shows_the_main_fields_of_a_record() -> None:
 
 
 def test_tail_shows_placeholders_for_tombstones_and_missing_fields() -> None:
-    assert topic_reader.row(arrived(None))[5] == "(tombstone)"
-    foreign = topic_reader.row(arrived(b"plain", key=None, headers=()))
+    assert tailed_records.row(arrived(None))[5] == "(tombstone)"
+    foreign = tailed_records.row(arrived(b"plain", key=None, headers=()))
     assert foreign == (
         "2026-11-29T12:00:00.005000+00:00",
         "outbox.event.order",
@@ -59,23 +60,23 @@ def test_tail_shows_placeholders_for_tombstones_and_missing_fields() -> None:
 
 def test_tail_escapes_terminal_control_characters() -> None:
     payload = '{"note": "\x1b]0;owned\x07 \u202e\r\n\t\x9b31m"}'.encode()
-    shown = topic_reader.row(arrived(payload))[5]
+    shown = tailed_records.row(arrived(payload))[5]
     assert shown == r'{"note": "\x1b]0;owned\x07 \u202e\r\n\t\x9b31m"}'
-    assert topic_reader.row(arrived(key=b"\x1b[2J"))[2] == r"\x1b[2J"
+    assert tailed_records.row(arrived(key=b"\x1b[2J"))[2] == r"\x1b[2J"
     hostile = (("event_type", b"\x1b[31mred"), ("id", b"\xff\x00"))
-    assert topic_reader.row(arrived(headers=hostile))[3:5] == (r"\x1b[31mred", r"\xff\x00")
+    assert tailed_records.row(arrived(headers=hostile))[3:5] == (r"\x1b[31mred", r"\xff\x00")
 
 
 def test_tail_shows_a_binary_payload_as_hex() -> None:
-    assert topic_reader.row(arrived(b"\x00\xff"))[5] == "0x00ff"
+    assert tailed_records.row(arrived(b"\x00\xff"))[5] == "0x00ff"
 
 
 def test_tail_leaves_non_ascii_text_unescaped() -> None:
-    assert topic_reader.row(arrived('"Zoë 東京 🎉"'.encode()))[5] == '"Zoë 東京 🎉"'
+    assert tailed_records.row(arrived('"Zoë 東京 🎉"'.encode()))[5] == '"Zoë 東京 🎉"'
 
 
 def test_tail_json_includes_all_record_fields() -> None:
-    assert topic_reader.document(arrived()) == {
+    assert tailed_records.document(arrived()) == {
         "topic": "outbox.event.order",
         "partition": 3,
         "offset": 17,
@@ -106,7 +107,7 @@ def test_tail_json_includes_all_record_fields() -> None:
     ],
 )
 def test_tail_json_can_represent_any_payload(value: bytes | None, shown: object) -> None:
-    document = topic_reader.document(arrived(value))
+    document = tailed_records.document(arrived(value))
     assert document["payload"] == shown
     json.dumps(document)
 
@@ -136,18 +137,18 @@ def test_an_out_of_range_record_timestamp_is_read_as_none(milliseconds: int) -> 
 
 def test_tail_adds_a_note_for_unreadable_headers() -> None:
     strange = replace(arrived(headers=()), unreadable_headers=True)
-    assert topic_reader.document(strange)["note"] == "headers unreadable: a name is not UTF-8"
-    assert "(headers unreadable: a name is not UTF-8)" in topic_reader.row(strange)
-    assert "note" not in topic_reader.document(arrived())
+    assert tailed_records.document(strange)["note"] == "headers unreadable: a name is not UTF-8"
+    assert "(headers unreadable: a name is not UTF-8)" in tailed_records.row(strange)
+    assert "note" not in tailed_records.document(arrived())
 
 
 @pytest.mark.parametrize("value", [b'"\\ud800"', b'{"\\udfff": 1}', b"NaN", '"é"'.encode()])
 def test_tail_json_stays_valid_for_lone_surrogates_and_nan(value: bytes) -> None:
-    line = json_text(topic_reader.document(arrived(value)))
+    line = json_text(tailed_records.document(arrived(value)))
     assert line.encode()
     json.loads(line, parse_constant=pytest.fail)
 
 
 def test_tail_json_never_rounds_a_number() -> None:
-    shown = topic_reader.document(arrived(b"[19.90, 1e2, 12345678901234567890.123456789]"))
+    shown = tailed_records.document(arrived(b"[19.90, 1e2, 12345678901234567890.123456789]"))
     assert shown["payload"] == [19.9, 100.0, "12345678901234567890.123456789"]

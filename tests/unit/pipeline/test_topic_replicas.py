@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_pipeline.destinations.kafka.event_topics import ClusterTopics, replica_findings
+from outbox_pipeline.destinations.kafka.event_topics import ClusterTopics
+from outbox_pipeline.diagnostics.topic_replicas import replica_findings
 from outbox_pipeline.servers.kafka.topics import TopicState
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from outbox_pipeline.servers.kafka.unread_records import Unread
 from outbox_pipeline.watch.run.unread_expiry import UnreadExpiry
 from outbox_pipeline.watch.sources.sample import KafkaSample, Sample
+from outbox_pipeline.watch.sources.unread_records import Unread
 from support.watch_samples import GROUP, HEALTHY, PARTITION, relayed
 from unit.connectors.definitions import definition
 

@@ -210,7 +210,7 @@ def _load_consumer(inbox: str, *, needs_topics: bool) -> AuditedConsumer:
         return AuditedConsumer(dsn, DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS), inbox)
 
     from outbox_consumers.application import introspection
-    from outbox_consumers.application.topics import group_of, receiver_of
+    from outbox_consumers.application.receiver import group_of, receiver_of
 
     app = _load_quietly(inbox)
     receiver = receiver_of(app)

@@ -18,7 +18,7 @@ from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers.application import Application, introspection
 from outbox_consumers.application.check import Forecast, Rehearsal, examine_name, find_old_events, rehearse
 from outbox_consumers.application.owed import OwedEvents, count_owed
-from outbox_consumers.application.topics import receiver_of
+from outbox_consumers.application.receiver import receiver_of
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import schema
 from outbox_consumers.kafka.offsets import describe_old_events

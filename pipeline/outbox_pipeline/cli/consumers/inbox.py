@@ -20,7 +20,7 @@ from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import durable, sql
 from outbox_consumers.application import account, introspection
 from outbox_consumers.application.account import EntryCount, EventState, StateReason
-from outbox_consumers.application.topics import type_text
+from outbox_consumers.application.receiver import type_text
 from outbox_consumers.inbox import discard_index, retention, row_security, schema
 from outbox_consumers.inbox.sampling import choose_sample
 from outbox_consumers.names.stored_groups import StoredGroup, read_groups

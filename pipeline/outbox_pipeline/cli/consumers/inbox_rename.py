@@ -14,10 +14,10 @@ from outbox_connectors.shared.text.formatting import count
 from outbox_consumers.application import Application
 from outbox_consumers.application.check import examine_name
 from outbox_consumers.application.positions import find_resumption
+from outbox_consumers.application.receiver import group_of, receiver_of
 from outbox_consumers.application.rename import plan_rename, refuse_running, rename
 from outbox_consumers.application.rename_plan import RenamePlan
 from outbox_consumers.application.split import plan_split, split
-from outbox_consumers.application.topics import group_of, receiver_of
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.names.handled_events import describe_events
 from outbox_pipeline.cli import Invocation, output, pass_invocation

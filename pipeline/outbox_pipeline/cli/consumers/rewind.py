@@ -13,8 +13,8 @@ from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import outboxctl
 from outbox_consumers import Consumer
 from outbox_consumers.application import introspection, rewind
+from outbox_consumers.application.receiver import group_of, open_topics, receiver_of, type_text
 from outbox_consumers.application.rewind import RewindPlan, RewindRequest
-from outbox_consumers.application.topics import group_of, open_topics, receiver_of, type_text
 from outbox_consumers.kafka.topic_listing import describe_truncated
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.consumers import consumer_database

@@ -7,8 +7,6 @@ consumer. The group id that librdkafka requires is new each time and never regis
 from __future__ import annotations
 
 import contextlib
-import json
-import math
 import re
 import time
 import uuid
@@ -16,7 +14,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from decimal import Decimal
 from functools import partial
 from typing import Any, Final, Self, cast
 
@@ -32,12 +29,10 @@ from confluent_kafka import (
 
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import Unreachable
-from outbox_connectors.record import HEADERS, header_column_texts
 from outbox_connectors.shared.kafka.connection_watch import ConnectionWatch
 from outbox_connectors.shared.kafka.kafka_refusals import missing_acl
 from outbox_connectors.shared.kafka.record_headers import read_headers
 from outbox_connectors.shared.kafka.watermarks import fetch_watermarks
-from outbox_connectors.shared.text.escaping import escaped
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
     PERMANENT_ERRORS,
@@ -53,7 +48,6 @@ from outbox_pipeline.servers.kafka.offset_reader import OffsetReader, Partition
 BATCH = 1000
 READ_SECONDS = 0.2
 REFRESH_SECONDS = 2.0
-UNREADABLE = "headers unreadable: a name is not UTF-8"
 
 GROUP: Final = "outboxctl-trace"  # never joined
 _POLL_SECONDS: Final = 0.05
@@ -111,78 +105,6 @@ def _bytes(value: str | bytes | None) -> bytes | None:
 def text(raw: bytes | None) -> str | None:
     """Decode bytes as UTF-8, escaping invalid bytes as `\\xNN`."""
     return None if raw is None else raw.decode("utf-8", "backslashreplace")
-
-
-def document(arrived: Arrival) -> dict[str, Any]:
-    """Convert a record to a JSON-serializable dict, with its payload parsed if the payload is JSON."""
-    shown: dict[str, Any] = {
-        "topic": arrived.topic,
-        "partition": arrived.partition,
-        "offset": arrived.offset,
-        "written_at": arrived.written_at.isoformat() if arrived.written_at else None,
-        "key": text(arrived.key),
-    }
-
-    shown.update({name: arrived.header(name) or None for name in HEADERS})
-    shown["headers"] = None if shown["headers"] == "{}" else _json_or_text(shown["headers"])
-    if header_columns := header_column_texts(arrived.headers):
-        shown["header_columns"] = header_columns
-
-    shown["payload"] = _payload(arrived.value)
-    if arrived.unreadable_headers:
-        shown["note"] = UNREADABLE
-    return shown
-
-
-def _payload(value: bytes | None) -> Any:
-    if value is None:
-        return None
-    try:
-        return _json_or_text(value.decode())
-    except UnicodeDecodeError:
-        return {"hex": value.hex()}
-
-
-def _json_or_text(value: str | None) -> Any:
-    """Parse text as JSON, or return it unchanged if it is not strictly valid JSON (for example, NaN)."""
-    with contextlib.suppress(ValueError, RecursionError, ArithmeticError):
-        parsed = None if value is None else json.loads(value, parse_float=_exact_number)
-        json.dumps(parsed, allow_nan=False)  # only a check: raises ValueError for NaN and Infinity
-        return parsed
-    return value
-
-
-def _exact_number(text: str) -> float | str:
-    """Parse a number, or keep it as text if a float would round it."""
-    number = float(text)
-    return number if not math.isfinite(number) or Decimal(repr(number)) == Decimal(text) else text
-
-
-def row(arrived: Arrival) -> tuple[str, str, str, str, str, str]:
-    """Format a record as terminal-safe table cells: time, topic, key, event type, id and payload."""
-    at = arrived.header("occurred_at") or (
-        arrived.written_at.isoformat() if arrived.written_at else "(no time)"
-    )
-    if arrived.unreadable_headers:
-        event_type = f"({UNREADABLE})"
-    else:
-        event_type = escaped(arrived.header("event_type") or "(no type)")
-
-    return (
-        escaped(at),
-        escaped(arrived.topic),
-        "(no key)" if arrived.key is None else escaped(text(arrived.key) or ""),
-        event_type,
-        escaped(arrived.header("id") or "(no id)"),
-        "(tombstone)" if arrived.value is None else escaped(_readable(arrived.value)),
-    )
-
-
-def _readable(value: bytes) -> str:
-    try:
-        return value.decode()
-    except UnicodeDecodeError:
-        return f"0x{value.hex()}"
 
 
 def topic_pattern(template: str) -> re.Pattern[str]:

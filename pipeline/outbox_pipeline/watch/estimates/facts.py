@@ -10,7 +10,6 @@ from itertools import pairwise, takewhile
 from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.definition import Capture, CaptureShard
 from outbox_pipeline.destinations.protocol import DestinationSample
-from outbox_pipeline.servers.kafka.unread_records import COUNTED, Unread
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Sender, Slot
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import Rates, forecasts, rates_of
@@ -33,6 +32,7 @@ from outbox_pipeline.watch.sources.sample import (
     Sample,
     WatchedNames,
 )
+from outbox_pipeline.watch.sources.unread_records import COUNTED, Unread
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft, UnreachableSource
 

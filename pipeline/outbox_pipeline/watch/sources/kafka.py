@@ -20,9 +20,9 @@ from outbox_pipeline.servers.kafka import Administrator, ClientPool, PerCluster,
 from outbox_pipeline.servers.kafka.offset_reader import GONE, OffsetReader, Partition
 from outbox_pipeline.servers.kafka.topic_reader import topic_pattern
 from outbox_pipeline.servers.kafka.topics import brokers_may_create_topics
-from outbox_pipeline.servers.kafka.unread_records import UnreadRecords
 from outbox_pipeline.servers.postgres.inboxes import SavedPosition
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample
+from outbox_pipeline.watch.sources.unread_records import UnreadRecords
 
 TOPICS_SECONDS = 5.0  # new topics and partitions may be noticed this late
 SHARED_SECONDS = 1.0  # how long other pipelines may reuse a list of topics

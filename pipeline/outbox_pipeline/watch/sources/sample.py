@@ -18,7 +18,6 @@ from outbox_pipeline.destinations.protocol import DestinationNames, DestinationS
 from outbox_pipeline.live_pipeline import LockHolder
 from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.reconciliation.hanging_transactions import OverdueTransaction
-from outbox_pipeline.servers.kafka.unread_records import Unread
 from outbox_pipeline.servers.postgres.captured_tables import ConnectorPrivileges, SkippedTables
 from outbox_pipeline.servers.postgres.catalog import DEBEZIUM, OpenTransaction, Publication, Slot
 from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters, SavedPosition
@@ -27,6 +26,7 @@ from outbox_pipeline.servers.postgres.shard_layout import ShardLayout
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.servers.state.publisher import Publisher, PublisherEvidence, Why
+from outbox_pipeline.watch.sources.unread_records import Unread
 from outbox_pipeline.watch.verdict import UnreachableSource
 
 DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have grown for months

@@ -1,4 +1,4 @@
-"""Read a consumer's topics and its group's offsets without joining the group."""
+"""Find the consumer that receives an application's events, and read records as it would."""
 
 from __future__ import annotations
 
