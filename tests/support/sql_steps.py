@@ -116,7 +116,7 @@ def _of_the_watch(_: Connection, definition: Definition) -> Iterator[Command | s
     yield from next_steps.look_at(replace(WRITER, gid="x", pid=None)).commands
     yield from next_steps.limit_wal(POSTGRES.server, "10GB", "").commands
     yield next_steps.drop_on_standby(SLOT)
-    yield from slots.steps_past_publication(definition, SLOT).split(" && ")
+    yield from slots.steps_past_publication(definition, SLOT).commands
     yield from server.WrongSetting(
         FieldChange("", "", ""), "", "ALTER SYSTEM SET wal_level = logical"
     ).problem.next_step.commands

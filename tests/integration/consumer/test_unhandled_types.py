@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from prometheus_client.exposition import generate_latest
 
 from fixtures.consumer import Bench, running
+from outbox_connectors.shared.service.exposition import exposition
 from outbox_consumers import Consumer, DurableInbox, Event, Policies
 from outbox_consumers.errors import UsageError
 from outbox_consumers.processes.skipped_types import MAX_TYPES, OTHER_TYPES
@@ -39,7 +39,7 @@ def test_each_unhandled_event_type_is_logged_once_and_counted_in_metrics(
     refunded, shipped = warnings_in(caplog)
     assert f"for Refunded: deferring such events, starting at record {bench.topic}/0/0." in refunded
     assert "no handler for Shipped" in shipped
-    metrics = generate_latest(app._monitored()).decode()
+    metrics = exposition(app._monitored().readings()).decode()
     for kind, ignored, count in ("Refunded", "false", 3), ("Shipped", "false", 1), ("Viewed", "true", 2):
         assert (
             f'skipped_events_total{{consumer="billing",ignored="{ignored}",type="{kind}"}} {count}' in metrics

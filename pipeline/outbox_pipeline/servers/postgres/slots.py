@@ -374,7 +374,7 @@ def _plan_too_old(live: Slot, definition: Definition) -> ObjectPlan:
     )
 
 
-def steps_past_publication(definition: Definition, slot: Slot) -> str:
+def steps_past_publication(definition: Definition, slot: Slot) -> NextStep:
     """Return the commands with which a user can repair a slot that was created before its publication.
 
     The commands advance the slot to the end of the WAL. This skips all rows that have not been delivered yet.
@@ -387,7 +387,7 @@ def steps_past_publication(definition: Definition, slot: Slot) -> str:
         outboxctl("connectors offsets reset {}", name),
         outboxctl("connectors resume {}", name),
     )
-    return CommandTarget.of(definition).address(NextStep(commands=steps)).command_line
+    return CommandTarget.of(definition).address(NextStep(commands=steps))
 
 
 def advance_to_end(slot: Slot) -> str:
