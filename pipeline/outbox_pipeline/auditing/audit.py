@@ -235,7 +235,7 @@ def _close_gaps(pipeline: Pipeline, checked: Sequence[Gap], decided: Sequence[Ga
         gap_table.close(pipeline.conn, definition, (gap for gap in decided if not gap.needs_repair), by)
     except _MAY_NOT_WRITE:
         return f"this session is not allowed to update table {definition.outbox.table}_gap"
-    return str(_NOT_KEPT if len(decided) < len(checked) else "")
+    return str(_NOT_KEPT) if len(decided) < len(checked) else ""
 
 
 def _is_decided(pipeline: Pipeline, gap: Gap, comparison: Comparison, records: _Records) -> bool:

@@ -25,7 +25,7 @@ from outbox_pipeline.auditing.spool import open_spool
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.consumers import consumer_database
 from outbox_pipeline.cli.consumers.consumer_database import load_audited_consumer
-from outbox_pipeline.cli.findings import finding_lines
+from outbox_pipeline.cli.findings import finding_paragraphs
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.inbox_audit.audited_inbox import AuditedInbox, DeliveredEvents
@@ -145,7 +145,11 @@ def audit_(
     }
     return CommandResult(
         report.document() | document,
-        [*audit_lines(report), *_account_lines(consumer, report, account, ids), *finding_lines(findings)],
+        [
+            *audit_lines(report),
+            *_account_lines(consumer, report, account, ids),
+            *finding_paragraphs(findings),
+        ],
         report.outcome,
         map(output.warning_line, _account_warnings(inbox, account)),
         findings=[*report.findings, *findings],
@@ -279,7 +283,7 @@ def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
     for gap in report.gaps:
         why = _NEEDS_REPAIR if gap.needs_repair else report.why_open or _TOO_EARLY
         yield output.warning_line(f"{gap}. This gap is still open because {why}")
-    yield from finding_lines(report.findings)
+    yield from finding_paragraphs(report.findings)
 
 
 def id_lines(what: str, ids: Sequence[str], count: int, shown: int = SHOWN) -> Lines:

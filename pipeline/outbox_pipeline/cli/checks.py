@@ -13,6 +13,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.shared.postgres.table_locks import TableBusy
 from outbox_pipeline.cli import Invocation, output, pass_invocation, status
+from outbox_pipeline.cli.findings import finding_lines
 from outbox_pipeline.cli.options import all_findings_option
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.cli.provision import open_for_provisioning
@@ -73,7 +74,7 @@ def _lines(findings: Iterable[Finding]) -> Lines:
     for number, finding in enumerate(findings):
         if number:
             yield ""
-        yield from status.finding_lines(finding)
+        yield from finding_lines(finding)
         if finding.source:
             yield from layout.labelled_lines([("source", finding.source)], output.width())
 

@@ -15,7 +15,7 @@ from outbox_pipeline.auditing.audit import MAX_LISTED
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audit import audit_lines, id_lines
 from outbox_pipeline.cli.cutover import delivered_until_option
-from outbox_pipeline.cli.findings import finding_lines
+from outbox_pipeline.cli.findings import finding_paragraphs
 from outbox_pipeline.cli.options import (
     FiniteRange,
     dry_run_option,
@@ -128,7 +128,7 @@ def recover_(
         cause = f"delivery stopped again during the recovery: {result.new_fault}"
         again = CommandTarget.of(pipeline.definition).address(NextStep("run the recovery again", (RECOVER,)))
         faults.append(Finding(cause, again, code="new_fault", severity=Severity.CRITICAL))
-    lines += finding_lines(faults)
+    lines += finding_paragraphs(faults)
     findings = [*result.report.findings, *faults]
     return CommandResult(result.document(), lines, result.report.outcome, findings=findings)
 

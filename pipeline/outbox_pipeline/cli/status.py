@@ -15,12 +15,13 @@ import click
 from outbox_connectors.connector.harmless_values import shown_config
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, OutboxError, Unreachable, UsageError
-from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, size, span
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.disk_sizes import with_disk_sizes
+from outbox_pipeline.cli.findings import finding_lines
 from outbox_pipeline.cli.options import FiniteRange
-from outbox_pipeline.cli.output import CommandResult, Line, Lines
+from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.connect.transport import CONNECT_OUTAGE, ConnectIsDown
 from outbox_pipeline.servers.postgres import catalog
 from outbox_pipeline.servers.postgres.catalog import Slot
@@ -43,7 +44,6 @@ from outbox_pipeline.watch.verdict import BRIEF_SECONDS, SecondsLeft, Unreachabl
 
 INTERVAL_SECONDS = 2.0
 WAIT_SECONDS = 10.0
-COLOURS = {Severity.OK: "green", Severity.WARNING: "yellow", Severity.CRITICAL: "red"}
 NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRITICAL: (2, "CRITICAL")}
 
 
@@ -268,20 +268,11 @@ def _lines(assessment: Assessment, evidence: bool) -> Lines:
 
 
 def _verdict_lines(verdict: Verdict) -> Lines:
-    finding = verdict
     if verdict.present_state is not None:
         yield from finding_lines(replace(verdict.present_state, details=(), next_step=NextStep()))
-        details = tuple(detail for detail in finding.details if detail.label != RIGHT_NOW)
-        finding = replace(finding, details=details)
-    yield from finding_lines(finding)
-
-
-def finding_lines(finding: Finding) -> Lines:
-    """Yield the lines of a finding, with its title coloured by severity."""
-    first, *rest = layout.finding_lines(finding, output.width())
-    end = len(layout.title(finding))
-    yield Line(first[end:], first[:end], COLOURS[finding.severity], bold=True)
-    yield from rest
+        details = tuple(detail for detail in verdict.details if detail.label != RIGHT_NOW)
+        verdict = replace(verdict, details=details)
+    yield from finding_lines(verdict)
 
 
 def _evidence(value: object, path: str) -> Lines:

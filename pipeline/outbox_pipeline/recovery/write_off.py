@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -43,7 +43,7 @@ class SelectedLosses:
         open_pipeline: Callable[[], AbstractContextManager[Pipeline]] | None,
     ) -> None:
         self._request, self._definition, self._open_pipeline = request, definition, open_pipeline
-        self._gaps_by_folder = self._read_gaps()
+        self._gaps_by_folder = self._read_local_gaps()
         self.local_gaps = tuple(chain.from_iterable(self._gaps_by_folder.values()))
 
         # Tables in the scope belong to the local gaps. Without such gaps, the scope is out of date.
@@ -62,18 +62,46 @@ class SelectedLosses:
 
         `shown` is a preview that the user has confirmed. Raises Refused if the losses have changed since.
         """
-        if shown is not None and self._gaps_by_folder != self._read_gaps():
+        if shown is not None and self._gaps_by_folder != self._read_local_gaps():
             raise missing_rows.out_of_date()
 
         done = self._in_database(dry_run=False, shown=shown)
-        newer_here = _write_off_here(self._gaps_by_folder, self.tables, self._request.reason)
+        newer_here = self._write_off_here()
         return replace(done, newer_gaps=(*done.newer_gaps, *newer_here))
 
-    def _read_gaps(self) -> dict[GapFiles, tuple[Gap, ...]]:
-        request = self._request
-        return (
-            {} if request.ids or request.only_unknown else _read_local_gaps(self._definition, request.scope)
-        )
+    def _read_local_gaps(self) -> dict[GapFiles, tuple[Gap, ...]]:
+        """Return the locally stored gaps that the request selects, grouped by folder.
+
+        Gaps that require a recovery are omitted, unless the pipeline is only observed. Raises UnknownFormat
+        if the file of a selected gap has a different format version.
+        """
+        if self._request.ids or self._request.only_unknown:
+            return {}
+
+        scope, gaps_by_folder = self._request.scope, {}
+        for shard in self._definition.shards:
+            files = GapFiles.of(os.environ, shard)
+            gaps = (gap for gap in files.read() if shard.observed or not gap.needs_repair)
+            gaps_by_folder[files] = tuple(gap for gap in gaps if not scope or gap.scope in scope)
+            for gap in gaps_by_folder[files]:
+                files.check_format(gap)  # before anything is written off in the database
+        return {files: gaps for files, gaps in gaps_by_folder.items() if gaps}
+
+    def _write_off_here(self) -> list[Gap]:
+        """Log the write-off in each local folder and remove the gaps. Raises Failed on a file error.
+
+        A gap that has recurred since it was read stays open. Returns those open gaps.
+        """
+        newer_gaps: list[Gap] = []
+        for files, gaps in self._gaps_by_folder.items():
+            try:
+                newer_gaps += files.write_off(gaps, self._request.reason, self.tables)
+            except OSError as error:
+                remedy = f"run this as the same user as {outboxctl('watch')}, with the same XDG_STATE_HOME"
+                raise Failed(
+                    f"cannot be written: {error.strerror}", where=str(files.folder), remedy=remedy
+                ) from error
+        return newer_gaps
 
     def _in_database(self, *, dry_run: bool, shown: WriteOff | None = None) -> WriteOff:
         request = self._request
@@ -89,39 +117,3 @@ class SelectedLosses:
                 shown=shown,
                 dry_run=dry_run,
             )
-
-
-def _read_local_gaps(definition: Definition, scope: Sequence[ScopePart]) -> dict[GapFiles, tuple[Gap, ...]]:
-    """Return the locally stored gaps that can be written off, grouped by folder.
-
-    An empty `scope` selects all gaps. Gaps that require a recovery are omitted, unless the pipeline is only
-    observed. Raises UnknownFormat if the file of a selected gap has a different format version.
-    """
-    gaps_by_folder = {}
-    for shard in definition.shards:
-        files = GapFiles.of(os.environ, shard)
-        gaps = (gap for gap in files.read() if shard.observed or not gap.needs_repair)
-        gaps_by_folder[files] = tuple(gap for gap in gaps if not scope or gap.scope in scope)
-        for gap in gaps_by_folder[files]:
-            files.check_format(gap)  # before anything is written off in the database
-    return {files: gaps for files, gaps in gaps_by_folder.items() if gaps}
-
-
-def _write_off_here(
-    gaps_by_folder: Mapping[GapFiles, tuple[Gap, ...]], tables: Sequence[ScopePart], reason: str
-) -> list[Gap]:
-    """Log the write-off in each local folder and remove the gaps. Raises Failed on a file error.
-
-    `tables` identifies the reported table changes that are missing from Kafka. A gap that has recurred since
-    it was read stays open. Returns those open gaps.
-    """
-    newer_gaps: list[Gap] = []
-    for files, gaps in gaps_by_folder.items():
-        try:
-            newer_gaps += files.write_off(gaps, reason, tables)
-        except OSError as error:
-            remedy = f"run this as the same user as {outboxctl('watch')}, with the same XDG_STATE_HOME"
-            raise Failed(
-                f"cannot be written: {error.strerror}", where=str(files.folder), remedy=remedy
-            ) from error
-    return newer_gaps

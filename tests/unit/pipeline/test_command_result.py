@@ -11,7 +11,8 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
-from outbox_pipeline.cli import about, status
+from outbox_pipeline.cli import about
+from outbox_pipeline.cli.findings import finding_lines
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.registration.diagnosis import is_advice
 
@@ -52,7 +53,7 @@ def test_connector_registration_treats_only_precautionary_warnings_as_advisory()
 def test_test_harness_fails_a_command_that_prints_a_finding_but_exits_zero(
     monkeypatch: pytest.MonkeyPatch, finding: Finding, options: list[str]
 ) -> None:
-    result = CommandResult(finding.document(), list(status.finding_lines(finding)))
+    result = CommandResult(finding.document(), list(finding_lines(finding)))
     monkeypatch.setattr(about, "completion", click.Command("completion", callback=lambda: result))
 
     with pytest.raises(pytest.fail.Exception, match=f"printed a {finding.severity} finding, but exits 0"):

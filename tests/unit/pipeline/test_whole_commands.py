@@ -19,7 +19,8 @@ from rich.console import Console
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text import escaping, shell
-from outbox_pipeline.cli import connectors_register, output, status, watch
+from outbox_pipeline.cli import connectors_register, output, watch
+from outbox_pipeline.cli.findings import finding_lines
 from outbox_pipeline.servers.plan import on_one_line
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.assessment import Assessment, VerdictChange, verdict_of
@@ -73,7 +74,7 @@ def on_screen(command: shell.Command) -> None:
 
 OUTPUTS: dict[str, Callable[[shell.Command], None]] = {
     "validate": lambda command: show(connectors_register._finding_lines(answer(command).verdict)),
-    "status": lambda command: show(status.finding_lines(answer(command).verdict)),
+    "status": lambda command: show(finding_lines(answer(command).verdict)),
     "error": lambda command: show(output.failure(Refused("x" * 20_000, remedy=f"run {command}")).notes),
     "choice": lambda command: show(output.failure(Refused("no", choices=[f"run `{command}`"])).notes),
     "warning": lambda command: output.print_warning(f"it has failed; {NextStep('repair it', (command,))}"),

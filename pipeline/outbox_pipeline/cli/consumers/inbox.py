@@ -29,7 +29,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.consumers import consumer_database
 from outbox_pipeline.cli.consumers.consumer_database import InboxTarget, pass_inbox
 from outbox_pipeline.cli.consumers.inbox_rename import rename_
-from outbox_pipeline.cli.findings import finding_lines
+from outbox_pipeline.cli.findings import finding_paragraphs
 from outbox_pipeline.cli.options import Entries, dry_run_option, moment, yes_option
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.inbox_audit import inbox_session
@@ -200,7 +200,7 @@ def status(target: InboxTarget) -> CommandResult:
         "queues": [queue for queue in _queues(states, workers) if target.includes(queue["consumer"])],
         "findings": [finding.document() for finding in findings],
     }
-    lines = [*_status_lines(document), *finding_lines(findings)]
+    lines = [*_status_lines(document), *finding_paragraphs(findings)]
     if lacks_index:
         slow = "the inbox was read in full, because it has no index of discarded ids"
         lines.append(output.hint(f"{slow}: run {outboxctl('inbox init')} again, as the owner of the inbox"))

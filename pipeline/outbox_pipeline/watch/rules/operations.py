@@ -138,7 +138,7 @@ def _end_of_last_day(partitions: Iterable[str]) -> float:
 
 
 def _old_rows(facts: Facts, postgres: PostgresSample, outbox: OutboxSample) -> tuple[str, ...]:
-    """Return a warning if a table has a row that should have been pruned days ago, or else None."""
+    """Return the sentences that describe a row which should have been pruned days ago, if there is one."""
     retention, status = facts.names.retention_seconds, facts.sample.reconciliation
     if retention is None or (status and (status.missing or status.unknown)):
         return ()  # such rows must be kept, and are reported by another verdict

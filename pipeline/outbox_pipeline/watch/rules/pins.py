@@ -108,7 +108,7 @@ def _slot_creation_waits(facts: Facts) -> Problem | None:
         )
     age = f" that has been open for {duration(writer.seconds)}" if writer.seconds is not None else ""
     return Problem(
-        f"{cause}",
+        cause,
         look_at(writer),
         evidence={"xid": writer.xid, "pid": writer.pid, "gid": writer.gid, "database": writer.database},
         stalled=facts.session_seconds,

@@ -555,7 +555,7 @@ def _standby_not_ready(facts: Facts, slot: Slot | None) -> Problem | None:
             "drop the slot on the standby, so that it can be synchronized again", (drop_on_standby(slot),)
         )
     return Problem(
-        f"{problem}",
+        problem,
         step,
         evidence={"slot": identifier(facts.names.slot), "synced": slot.synced if slot else None},
         explanation=("If the standby is promoted now, the connector cannot resume from it",),

@@ -138,7 +138,7 @@ def slot_missing(facts: Facts) -> Problem | None:
     if seen_before(facts):
         absence += ", although it did a moment ago"
     return Problem(
-        f"{absence}",
+        absence,
         finding.next_step,
         evidence={
             "slots": [slot.name for slot in postgres.slots],
@@ -366,7 +366,7 @@ def table_not_published(facts: Facts) -> Problem | None:
         return None
 
     return Problem(
-        f"{problem}",
+        problem,
         NextStep(advice, (repair, RECOVER)),
         explanation=("Rows written in the meantime are skipped without any error and never reach Kafka",),
     )
