@@ -174,7 +174,7 @@ def test_relay_init_and_adopt_choose_a_replication_factor_that_fits_the_cluster(
         kafka = defined.site.definition.kafka
         assert defined.run("relay", "--init").code == 0
         progress = topics.inspect(kafka, ["replicas.relay"])["replicas.relay"]
-        assert (kafka.defaults.replication_factor, progress and progress.replication_factor) == (1, 3)
+        assert (kafka.defaults.replication_factor, progress and progress.replication_factor) == (None, 3)
 
         for variable, value in {**stack.environ, "PGDATABASE": "replicas"}.items():
             monkeypatch.setenv(variable, value)
