@@ -231,7 +231,7 @@ def pause(p: PagedPipeline) -> Check:
 
 def backfill_in_one_transaction(p: PagedPipeline) -> Check:
     p.throttle(f"connector-producer-{p.name}-outbox-0", 2000)
-    with_connector(p, {"producer.override.batch.size": "8192"}).write(60_000)
+    with_connector(p, {"producer.override.batch.size": "8192"}).write_overtaken(60_000)
     return lambda: p.query("outbox_topic_records_total > 1000 < 60000")
 
 

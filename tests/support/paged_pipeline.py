@@ -95,6 +95,12 @@ class PagedPipeline(Pipeline):
     def write(self, events: int = 1, age: str = "0s") -> None:
         self.execute(_INSERT_EVENTS, age, events)
 
+    def write_overtaken(self, events: int) -> None:
+        """Write events in one transaction, and commit another event just before it."""
+        with self.database.connect() as conn, conn.transaction():
+            conn.execute(_INSERT_EVENTS, ("0s", events))
+            self.write()
+
     def write_orders(self, rows: int = 1) -> None:
         self.execute("INSERT INTO orders SELECT FROM generate_series(1, %s)", rows)
 

@@ -115,13 +115,21 @@ def unread(state: str, members: int) -> list[Sample]:
     return each(delivering(HEALTHY, PAGE_SECONDS), with_group, end=5100, state=state, members=members)
 
 
-def large_transaction() -> list[Sample]:
+def large_transaction(first_row: int = WAL) -> list[Sample]:
     """Only the stored offset advances, because the slot is confirmed at the end of a transaction."""
     samples = producing(growing(LONG, rows=1000))
-    samples = [with_connect(one, offset_lsn=WAL + number // 6 * 1000) for number, one in enumerate(samples)]
+    samples = [
+        with_connect(one, offset_lsn=first_row + number // 6 * 1000) for number, one in enumerate(samples)
+    ]
     return [with_slot(one, safe_wal_bytes=10**15) for one in samples]
 
 
+# Other transactions have committed while it was open, so its rows lie before the slot's position.
+FIRST_ROW = WAL - 10**7
+OVERTAKEN = [
+    with_reconciliation(with_slot(one, restart_lsn=FIRST_ROW), in_flight=50_000, compared_until=0.0)
+    for one in large_transaction(FIRST_ROW)
+]
 STALLED = standing(HEARTBEATS, PAGE_SECONDS)
 FAILED = with_connect(down(HEARTBEATS), tasks=(TaskSample(0, "FAILED"),))
 IN_FLIGHT = [with_reconciliation(one, in_flight=5, compared_until=0.0) for one in standing(HEALTHY, 590)]
@@ -133,6 +141,7 @@ OUTAGES = {
     "the worker keeps restarting": alternating(
         STALLED, each([down(one) for one in STALLED], replace, connect=CONNECT_GONE)
     ),
+    "delivery stops within an overtaken transaction": standing(OVERTAKEN[12], PAGE_SECONDS),
     "a snapshot keeps starting over": snapshots(*[30] * 20),
     "a snapshot hangs": standing(snapshots(200)[-1], PAGE_SECONDS),
     "the relay publishes nothing": standing(
@@ -147,6 +156,7 @@ HARMLESS = {
     "an idle relay": standing(relayed(HEALTHY), LONG),
     "updates of an idle connector": alternating(reconnecting(0, LONG), standing(down(), LONG)),
     "updates of a busy connector": writing(alternating(delivering(HEALTHY, LONG), delivering(down(), LONG))),
+    "a large transaction that others have overtaken": OVERTAKEN,
     "a pause": writing(standing(PAUSED, LONG)),
     "a backfill in one transaction": large_transaction(),
     "a backfill on a managed connector": managed(large_transaction()),

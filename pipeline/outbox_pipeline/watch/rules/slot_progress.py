@@ -116,9 +116,10 @@ def waiting_position(facts: Facts) -> int | None:
         return 0 if records is None else records + 1
 
     if not slot.active or _must_advance(facts):
-        # Within a large transaction, only the stored offset advances.
+        # Within a large transaction, only the stored offset advances. It is behind the slot if other
+        # transactions have committed since that row was written, so the distance counts in both directions.
         offsets = [point.streamed for point in facts.points if point.streamed is not None]
-        return max([slot.confirmed_lsn, *offsets[-1:]])
+        return slot.confirmed_lsn + (abs(offsets[-1] - slot.confirmed_lsn) if offsets else 0)
 
     # The statistics show only the rows that were written since the first sample.
     has_history = facts.sample.at - facts.points[0].at >= facts.thresholds.stuck
