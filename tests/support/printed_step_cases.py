@@ -7,13 +7,14 @@ their output. What comes after that call is what the person does.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Protocol
 
 import requests
 
+from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers.kafka import topics
@@ -614,13 +615,46 @@ def switch_killed(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
+def _switch_to_the_relay(p: OperatedPipeline) -> None:
+    p.run("relay", "--init")
+    p.run("switch", "--to", "relay")
+    p.follow_until_ok()
+
+
+def _resume_beside_the_relay(p: OperatedPipeline, shards: Sequence[Definition]) -> None:
+    """Resume connectors until their slots have stopped the relay."""
+    # A row that is unpublished when a slot is created would be skipped, and that is another verdict.
+    p.writing.clear()
+    until(lambda: not p.sql("SELECT FROM {table}"), "the relay has published all rows")
+    for shard in shards:
+        p.connect.resume(shard.connect.connector)
+
+    slots = [shard.postgres.slot for shard in shards]
+    created = "SELECT FROM pg_replication_slots WHERE slot_name = ANY(%s) AND confirmed_flush_lsn IS NOT NULL"
+    until(lambda: len(p.sql(created, slots)) == len(slots), "the slots")
+    p.process_of("relay").wait(PATIENCE_SECONDS)
+    p.writing.set()
+
+
 @case("two_publishers", ALL, Mode.CONNECTOR, last=True)
 def slot_created_beside_the_relay(p: OperatedPipeline, follow: Follow) -> None:
     if p.mode is Mode.RELAY:
         p.sql("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")
     else:
-        p.run("relay", "--init")
-        p.run("switch", "--to", "relay")
-        p.follow_until_ok()
-        p.connect.resume(p.connector)
+        _switch_to_the_relay(p)
+        _resume_beside_the_relay(p, p.definition.shards)
+    follow()
+
+
+@case("two_publishers", CAPTURED, last=True)
+def connector_paused_beside_the_relay(p: OperatedPipeline, follow: Follow) -> None:
+    _switch_to_the_relay(p)
+    p.connect.pause(p.connector)  # its task does not start, so there is no slot yet
+    follow()
+
+
+@case("slot_missing", (Mode.SHARDS,), last=True)
+def one_shard_resumed_beside_the_relay(p: OperatedPipeline, follow: Follow) -> None:
+    _switch_to_the_relay(p)
+    _resume_beside_the_relay(p, [p.shard])
     follow()
